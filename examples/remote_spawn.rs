@@ -1,11 +1,12 @@
-//! An actor started on another node, supervised there and followed from here: it dies, comes back, and is stopped.
+//! Spawns a supervised actor on a remote node and monitors it through a panic, a restart and a
+//! stop.
 //!
 //! ```console
 //! $ cargo run --example remote_spawn -- host
 //! ready 127.0.0.1:41234
 //! $ cargo run --example remote_spawn -- spawn 127.0.0.1:41234
 //! ```
-#![allow(clippy::print_stdout)] // an example talks to a person
+#![allow(clippy::print_stdout)] 
 
 use std::error::Error;
 use std::time::Duration;
@@ -13,31 +14,31 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::Serialize;
 use starling::Actor;
-use starling::Fault;
+use starling::RpcError;
 use starling::JoinConfig;
 use starling::Mesh;
 use starling::NodeId;
 
-/// An account; nobody can take out more than is in it.
+/// An actor that tracks a balance.
 struct Account {
     balance: i64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Order {
-    Put(i64),
-    /// A fault in the program: the actor dies on it.
+enum AccountRequest {
+    Deposit(i64),
+    /// Makes the actor panic.
     Corrupt,
 }
 
 impl Actor for Account {
-    type Request = Order;
+    type Request = AccountRequest;
     type Reply = i64;
 
-    async fn handle(&mut self, order: Order) -> Result<i64, Fault> {
-        match order {
-            Order::Put(amount) => self.balance += amount,
-            Order::Corrupt => panic!("this account is corrupt"),
+    async fn handle(&mut self, request: AccountRequest) -> Result<i64, RpcError> {
+        match request {
+            AccountRequest::Deposit(amount) => self.balance += amount,
+            AccountRequest::Corrupt => panic!("this account is corrupt"),
         }
         Ok(self.balance)
     }
@@ -46,14 +47,14 @@ impl Actor for Account {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    // One key file for all: whoever starts first makes it.
+    // The first process to start generates the shared key file.
     let config = |name: &str| JoinConfig::new(name).key_file_or_new("cluster.key");
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["host"] => {
             let mesh = Mesh::join(config("host").bind("127.0.0.1:0".parse()?)).await?;
             mesh.register_factory("account", |balance: i64| Ok(Account { balance }));
             println!("ready {}", mesh.address());
-            println!("ended: {}", mesh.failed().await);
+            println!("node failed: {}", mesh.failed().await);
         }
         ["spawn", seed] => {
             let mesh = Mesh::join(config("teller").seed(seed)).await?;
@@ -61,18 +62,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
             mesh.wait_for_node(&host, Duration::from_secs(10)).await?;
 
             let account = mesh.spawn_on::<Account>(&host, "account", &100).await?;
-            let mut life = account.monitor();
-            println!("{:?}", life.next().await);
-            println!("balance {}", account.ask(&Order::Put(5)).await?);
-            match account.ask(&Order::Corrupt).await {
+            let mut monitor = account.monitor();
+            println!("{:?}", monitor.next().await);
+            println!("balance {}", account.call(&AccountRequest::Deposit(5)).await?);
+            match account.call(&AccountRequest::Corrupt).await {
                 Ok(balance) => println!("balance {balance}"),
                 Err(error) => println!("{error}"),
             }
-            println!("{:?}", life.next().await);
-            // A new life with the arguments of the first.
-            println!("balance {}", account.ask(&Order::Put(1)).await?);
+            println!("{:?}", monitor.next().await);
+            // The restarted actor is rebuilt from its original arguments.
+            println!("balance {}", account.call(&AccountRequest::Deposit(1)).await?);
             account.stop().await?;
-            println!("{:?}", life.next().await);
+            println!("{:?}", monitor.next().await);
             mesh.leave().await;
         }
         _ => return Err("usage: remote_spawn host | remote_spawn spawn HOST:PORT".into()),

@@ -1,16 +1,16 @@
-//! Starling serves large language models from many machines as one system.
+//! Starling is a distributed LLM inference server built on an actor mesh.
 //!
-//! Every part that does work is a supervised actor on a node of a gossip cluster, and actors reach each other by
-//! messages and streams. There are three ways to use it:
+//! Gateways, routers and workers are supervised actors. They run on nodes that discover each other
+//! by gossip, and they communicate through messages and streams. There are three interfaces:
 //!
-//! 1. **Operators** run the program: `starling up` on one machine, `starling join HOST:PORT` on the next.
-//! 2. **Applications** call the OpenAI HTTP API of any gateway.
-//! 3. **Programs** use this library: join a cluster, serve and call endpoints, spawn actors here and on other nodes.
+//! 1. **The CLI**: run `starling up` on one machine and `starling join HOST:PORT` on the others.
+//! 2. **The OpenAI-compatible HTTP API**, served by every gateway.
+//! 3. **This SDK**: join a cluster, serve and call endpoints, and spawn local or remote actors.
 //!
-//! # A program in the cluster
+//! # Joining a cluster
 //!
-//! A program becomes a member with [`Mesh::join`]. It needs a name, the cluster's key and the address of any member; it
-//! listens on a port of its own and finds the others by gossip. An error names the field that is wrong.
+//! [`Mesh::join`] takes a node name, the cluster key and the address of any member as a seed. The
+//! new node listens on its own port and discovers the other members by gossip.
 //!
 //! ```no_run
 //! use starling::{JoinConfig, Mesh};
@@ -21,36 +21,36 @@
 //! # }
 //! ```
 //!
-//! To try it without a running cluster, let the program begin one: [`JoinConfig::key_file_or_new`] makes the key, and
-//! without a seed there is nobody to look for. Its `Cargo.toml` names `starling`, `tokio` (with the feature `full`) and,
-//! for requests and answers of its own types, `serde` (with `derive`).
+//! To start a new cluster, omit the seed and generate a key with [`JoinConfig::key_file_or_new`].
+//! An application depends on `starling`, `tokio` (feature `full`) and, for custom message types,
+//! `serde` (feature `derive`).
 //!
-//! ## Serve and call
+//! ## Serving and calling endpoints
 //!
-//! An endpoint is a name of three parts with the types of its requests and answers. One side serves it, any other calls
-//! it; the types are plain serde types and travel as MessagePack.
+//! An endpoint has a `namespace/component/endpoint` name, a request type and a response type. Both
+//! are serde types, encoded as MessagePack.
 //!
 //! ```no_run
 //! # async fn example(mesh: starling::Mesh) -> Result<(), Box<dyn std::error::Error>> {
 //! use std::time::Duration;
 //! use starling::{Endpoint, Fault, FaultKind, emit};
 //!
-//! let greet: Endpoint<String, String> = mesh.namespace("shop")?.component("desk")?.endpoint("greet")?;
+//! let greet: Endpoint<String, String> = mesh.namespace("shop")?.component("api")?.endpoint("greet")?;
 //! let served = greet.serve(|name| async move {
 //!     if name.is_empty() {
-//!         return Err(Fault::new(FaultKind::Invalid, "say who you are"));
+//!         return Err(Fault::new(FaultKind::Invalid, "name must not be empty"));
 //!     }
 //!     Ok(format!("good morning, {name}"))
 //! })?;
-//! // Elsewhere, on this node or any other, in the same way. A node that has just joined has not heard of everybody.
+//! // Clients work the same on every node. After joining, wait for discovery.
 //! let client = greet.client();
 //! if !client.wait_for(1, Duration::from_secs(10)).await {
-//!     return Err("nobody greets in this cluster".into());
+//!     return Err("no greet instance found".into());
 //! }
-//! let answer = client.unary(&"Ada".to_owned()).await?;
+//! let response = client.unary(&"Ada".to_owned()).await?;
 //!
-//! // Many answers to one request. `emit` turns a loop into a stream; a slow reader slows the loop.
-//! let count: Endpoint<u32, u32> = mesh.namespace("shop")?.component("desk")?.endpoint("count")?;
+//! // Server streaming: `emit` turns a loop into a stream with backpressure.
+//! let count: Endpoint<u32, u32> = mesh.namespace("shop")?.component("api")?.endpoint("count")?;
 //! let counting = count.serve_stream(|upto| async move {
 //!     Ok(emit(move |out| async move {
 //!         for n in 0..upto {
@@ -64,28 +64,28 @@
 //!     println!("{}", number?);
 //! }
 //!
-//! // Takes nothing new, finishes what runs, leaves the directory. Dropping the guard only does the last.
+//! // Rejects new calls, finishes in-flight ones and deregisters. Dropping only deregisters.
 //! served.drain().await;
 //! # drop(counting);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! A handler refuses with a [`Fault`]; a stream that breaks is never mistaken for one that ended. A mistyped name is
-//! answered with those that exist.
+//! A handler rejects a call by returning [`RpcError`]. A broken stream always yields an error,
+//! never a normal end of stream. The error for an unknown endpoint name suggests existing names.
 //!
-//! ## Both ways at once
+//! ## Bidirectional streaming
 //!
-//! The handler of [`Endpoint::serve_opening`] looks at the call, then takes it or refuses it before any data flows.
-//! [`Endpoint::serve_duplex`] takes every call.
+//! With [`Endpoint::serve_incoming`], the handler accepts or rejects each call before any data
+//! flows. [`Endpoint::serve_duplex`] accepts every call.
 //!
 //! ```no_run
 //! # async fn example(mesh: starling::Mesh) -> Result<(), Box<dyn std::error::Error>> {
 //! use starling::{Endpoint, Fault, FaultKind, Opening, current_call};
 //!
-//! let sum: Endpoint<i64, i64> = mesh.namespace("shop")?.component("desk")?.endpoint("sum")?;
+//! let sum: Endpoint<i64, i64> = mesh.namespace("shop")?.component("api")?.endpoint("sum")?;
 //! let served = sum.serve_opening(|opening: Opening<i64, i64>| async move {
-//!     if current_call().is_some_and(|call| call.context.tenant == "stranger") {
+//!     if current_call().is_some_and(|call| call.context.tenant == "anonymous") {
 //!         return Err(Fault::new(FaultKind::Invalid, "customers only"));
 //!     }
 //!     let (mut numbers, sums) = opening.accept()?;
@@ -105,11 +105,12 @@
 //! # }
 //! ```
 //!
-//! ## Which instance answers
+//! ## Load balancing and retries
 //!
-//! Several nodes may serve one endpoint. A [`Client`] takes them in turn unless told otherwise, passes over those that
-//! are full, draining or out of reach, and tries another one while a request was surely not begun. Retries are paid for
-//! by successes, so trouble is not multiplied.
+//! Several nodes may serve one endpoint. A [`Client`] uses round robin by default and skips
+//! overloaded, draining and unreachable instances. It retries on another instance only if the
+//! request is known not to have started. A retry budget, refilled by successful calls, prevents
+//! retry storms.
 //!
 //! ```no_run
 //! # async fn example(greet: starling::Endpoint<String, String>) -> Result<(), Box<dyn std::error::Error>> {
@@ -117,34 +118,37 @@
 //! use starling::{Advice, CallError, InstanceEvent, Picker};
 //!
 //! let client = greet.client().pick(Picker::LeastInFlight).deadline(Duration::from_secs(2));
-//! let near = client.clone().pick_with(|candidates| {
-//!     candidates.iter().position(|one| one.instance.labels.get("zone").is_some_and(|zone| zone == "north"))
+//! let same_zone = client.clone().pick_with(|candidates| {
+//!     candidates.iter().position(|candidate| {
+//!         candidate.instance.labels.get("zone").is_some_and(|zone| zone == "north")
+//!     })
 //! });
 //! for instance in greet.list_instances() {
 //!     println!("{}", greet.client().direct(&instance.id).unary(&"Ada".to_owned()).await?);
 //! }
-//! match near.unary(&"Ada".to_owned()).await {
-//!     Ok(answer) => println!("{answer}"),
-//!     Err(CallError::Directory(fault)) => println!("nothing was sent: {fault}"),
-//!     Err(error) if error.may_have_acted() => println!("perhaps done, perhaps not: {error}"),
-//!     Err(error) if error.advice() == Advice::GiveUp => println!("never: {error}"),
-//!     Err(error) => println!("later perhaps: {error}"),
+//! match same_zone.unary(&"Ada".to_owned()).await {
+//!     Ok(response) => println!("{response}"),
+//!     Err(CallError::Directory(error)) => println!("request not sent: {error}"),
+//!     Err(error) if error.may_have_acted() => println!("outcome unknown: {error}"),
+//!     Err(error) if error.advice() == Advice::GiveUp => println!("permanent error: {error}"),
+//!     Err(error) => println!("retryable error: {error}"),
 //! }
-//! let mut news = greet.watch();
-//! while let Some(event) = news.next().await {
+//! let mut events = greet.watch();
+//! while let Some(event) = events.next().await {
 //!     if let InstanceEvent::Removed(instance) = event {
-//!         println!("{instance} is gone");
+//!         println!("{instance} was removed");
 //!     }
 //! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! ## What crosses every hop
+//! ## Context propagation
 //!
-//! A call carries a [`Context`]: request id, W3C trace parent, deadline, attempt, tenant, priority and [`Baggage`]. A
-//! handler reads it with [`current_call`], and calls made inside the handler inherit it, with the time that is left. The
-//! gateways take `traceparent` and `baggage` from HTTP, so they reach your worker.
+//! Every call carries a [`Context`]: request ID, W3C trace parent, deadline, attempt, tenant,
+//! priority and [`Baggage`]. A handler reads the context with [`current_call`], and nested calls
+//! inherit it with the remaining deadline. Gateways propagate the `traceparent` and `baggage` HTTP
+//! headers to workers.
 //!
 //! ```no_run
 //! # async fn example(greet: starling::Endpoint<String, String>) -> Result<(), Box<dyn std::error::Error>> {
@@ -166,8 +170,8 @@
 //!
 //! ## Actors
 //!
-//! An [`Actor`] keeps state and handles requests one after the other. The node's supervisor starts it again when it
-//! panics; a handle goes on working.
+//! An [`Actor`] owns its state and handles requests sequentially. The node's supervisor restarts an
+//! actor that panics, and existing handles remain valid.
 //!
 //! ```no_run
 //! use starling::{Actor, Fault, supervision::Restart};
@@ -178,22 +182,23 @@
 //!     type Request = u64;
 //!     type Reply = u64;
 //!
-//!     async fn handle(&mut self, more: u64) -> Result<u64, Fault> {
-//!         self.0 += more;
+//!     async fn handle(&mut self, amount: u64) -> Result<u64, Fault> {
+//!         self.0 += amount;
 //!         Ok(self.0)
 //!     }
 //! }
 //!
 //! # async fn example(mesh: starling::Mesh) -> Result<(), Box<dyn std::error::Error>> {
-//! let here = mesh.spawn("visits", Restart::Permanent, || Counter(0)).await?;
-//! assert_eq!(here.ask(2).await?, 2);
-//! here.tell(3)?;
+//! let counter = mesh.spawn("visits", Restart::Permanent, || Counter(0)).await?;
+//! assert_eq!(counter.ask(2).await?, 2);
+//! counter.tell(3)?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! The same actor can be started on another node that has registered a factory for it, asked, told and followed from
-//! anywhere. It ends with whoever started it, an actor or a node, unless it is [`Lifetime::Detached`].
+//! An actor can also be spawned on a remote node that has registered a factory for it. Any node can
+//! then call or monitor the actor. It stops with the actor or node that spawned it, unless it is
+//! [`Lifetime::Detached`].
 //!
 //! ```no_run
 //! # struct Counter(u64);
@@ -202,49 +207,49 @@
 //! #     type Reply = u64;
 //! #     async fn handle(&mut self, more: u64) -> Result<u64, starling::Fault> { self.0 += more; Ok(self.0) }
 //! # }
-//! # async fn example(mesh: starling::Mesh, there: starling::NodeId) -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn example(mesh: starling::Mesh, remote: starling::NodeId) -> Result<(), Box<dyn std::error::Error>> {
 //! use starling::{ActorEvent, Lifetime, SpawnOptions};
 //!
-//! // On the other node:
-//! mesh.register_factory("counter", |from: u64| Ok(Counter(from)));
-//! // Here:
-//! let counter = mesh.spawn_on::<Counter>(&there, "counter", &40u64).await?;
+//! // On the remote node:
+//! mesh.register_factory("counter", |initial: u64| Ok(Counter(initial)));
+//! // On the local node:
+//! let counter = mesh.spawn_on::<Counter>(&remote, "counter", &40u64).await?;
 //! assert_eq!(counter.ask(&2).await?, 42);
-//! // Nobody waits for the answer; the outbox is bounded and says when it is full.
+//! // Fire and forget. Fails if the bounded outbox is full.
 //! counter.tell(&1)?;
-//! let mut life = counter.monitor();
-//! while let Some(event) = life.next().await {
+//! let mut monitor = counter.monitor();
+//! while let Some(event) = monitor.next().await {
 //!     match event {
-//!         ActorEvent::Started => println!("it runs"),
-//!         ActorEvent::Restarted { restarts } => println!("it died and came back, {restarts} times so far"),
-//!         ActorEvent::Stopped(reason) => println!("it has ended: {reason:?}"),
-//!         ActorEvent::NodeDown => println!("start it elsewhere"),
+//!         ActorEvent::Started => println!("actor started"),
+//!         ActorEvent::Restarted { restarts } => println!("actor restarted {restarts} times"),
+//!         ActorEvent::Stopped(reason) => println!("actor stopped: {reason:?}"),
+//!         ActorEvent::NodeDown => println!("remote node is down"),
 //!     }
 //! }
 //! let options = SpawnOptions { lifetime: Lifetime::Detached, ..SpawnOptions::default() };
-//! let orphan = mesh.spawn_on_with::<Counter>(&there, "counter", &0u64, options).await?;
+//! let detached = mesh.spawn_on_with::<Counter>(&remote, "counter", &0u64, options).await?;
 //! // Later, from any node:
-//! let found = mesh.actor_on::<Counter>(&there, orphan.name())?;
+//! let found = mesh.actor_on::<Counter>(&remote, detached.name())?;
 //! # drop(found);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Endpoint::serve_actor`] puts an actor of the actor library itself ([`ractor`], supervised with
-//! [`supervision::child`]) behind an endpoint.
+//! [`Endpoint::serve_actor`] exposes a native [`ractor`] actor, supervised with
+//! [`supervision::child`], as an endpoint.
 //!
 //! ## Groups
 //!
-//! A [`Group`] gathers endpoints and actors of one kind, anywhere, under one name, and asks all of them at once. Members
-//! leave with their guard, their actor or their node.
+//! A [`Group`] is a named, cluster-wide set of endpoints and actors with the same message types,
+//! used for broadcasts. A membership ends when its guard is dropped or its actor or node stops.
 //!
 //! ```no_run
-//! # async fn example(mesh: starling::Mesh, ear: starling::Endpoint<String, String>) -> Result<(), Box<dyn std::error::Error>> {
-//! let served = ear.serve(|said| async move { Ok(format!("heard {said}")) })?;
-//! let group = mesh.group::<String, String>("ears")?;
+//! # async fn example(mesh: starling::Mesh, listener: starling::Endpoint<String, String>) -> Result<(), Box<dyn std::error::Error>> {
+//! let served = listener.serve(|message| async move { Ok(format!("received {message}")) })?;
+//! let group = mesh.group::<String, String>("listeners")?;
 //! let member = group.join(&served)?;
-//! for (instance, heard) in group.broadcast(&"hello".to_owned()).await {
-//!     println!("{instance}: {heard:?}");
+//! for (instance, response) in group.broadcast(&"hello".to_owned()).await {
+//!     println!("{instance}: {response:?}");
 //! }
 //! # drop(member);
 //! # Ok(())
@@ -253,72 +258,78 @@
 //!
 //! ## Pipelines
 //!
-//! An [`Operator`] sees a request on its way in and its answers on their way out. [`Operator::over`] puts it in front of a
-//! client, a local function or another operator; [`Endpoint::serve_service`] puts the whole behind an endpoint.
+//! An [`Operator`] is middleware that transforms a request and its response stream.
+//! [`Operator::layer`] wraps a client, a local function or another operator.
+//! [`Endpoint::serve_service`] serves the resulting pipeline.
 //!
 //! ```no_run
 //! use futures::StreamExt;
 //! use starling::{Answers, Below, CallError, Operator, futures};
 //!
-//! /// Answers "ping" itself, and shouts what the others answer, word by word.
-//! struct Loud;
+//! /// Responds to "ping" directly and converts all other responses to upper case.
+//! struct Uppercase;
 //!
-//! impl Operator for Loud {
+//! impl Operator for Uppercase {
 //!     type Request = String;
 //!     type Response = String;
 //!     type InnerRequest = String;
 //!     type InnerResponse = String;
 //!
-//!     async fn call(&self, request: String, below: Below<String, String>) -> Result<Answers<String>, CallError> {
+//!     async fn call(&self, request: String, inner: Below<String, String>) -> Result<Answers<String>, CallError> {
 //!         if request == "ping" {
 //!             return Ok(Answers::once("PONG".to_owned()));
 //!         }
-//!         let answers = below.call(request).await?;
-//!         Ok(Answers::new(answers.map(|answer| Ok(answer?.to_uppercase()))))
+//!         let responses = inner.call(request).await?;
+//!         Ok(Answers::new(responses.map(|response| Ok(response?.to_uppercase()))))
 //!     }
 //! }
 //!
 //! # async fn example(
 //! #     greet: starling::Endpoint<String, String>,
-//! #     loud: starling::Endpoint<String, String>,
+//! #     proxy: starling::Endpoint<String, String>,
 //! # ) -> Result<(), Box<dyn std::error::Error>> {
 //! use starling::Service;
 //!
-//! // Before an endpoint:
-//! println!("{:?}", Loud.over(greet.client()).call("Ada".to_owned()).await?.all().await?);
-//! // Behind one:
-//! let served = loud.serve_service(Loud.over(greet.client()))?;
+//! // On the client side:
+//! println!("{:?}", Uppercase.over(greet.client()).call("Ada".to_owned()).await?.all().await?);
+//! // On the server side:
+//! let served = proxy.serve_service(Uppercase.over(greet.client()))?;
 //! # drop(served);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! ## A language model of your own
+//! ## Custom models
 //!
-//! [`worker`] is what a program needs to join as a worker behind the OpenAI gateways; [`examples::custom_worker`] does it
-//! in under 60 lines.
+//! The [`worker`] module serves a custom model through the cluster's gateways. See
+//! [`examples::custom_worker`].
 //!
-//! ## Leaving
+//! ## Graceful shutdown
 //!
-//! [`Mesh::leave`](starling_cluster::mesh::Mesh::leave) refuses new calls as draining, which sends callers elsewhere; finishes what runs, for at most
-//! [`LEAVE_MAX`]; delivers what was told; and says goodbye. A program that is killed instead is noticed: its streams
-//! break at once, its instances go when gossip has declared it down, and what it had started elsewhere ends.
-//! [`Mesh::failed`](starling_cluster::mesh::Mesh::failed) resolves when the node cannot go on by itself.
+//! [`Mesh::leave`](starling_cluster::mesh::Mesh::leave) rejects new calls so that clients fail
+//! over, waits up to [`LEAVE_TIMEOUT`] for in-flight calls, flushes one-way messages and announces
+//! the departure. If the process is killed instead, its streams fail immediately, its instances are
+//! removed once gossip declares the node down, and the remote actors it owns stop.
+//! [`Mesh::failed`](starling_cluster::mesh::Mesh::failed) resolves when the node hits a fatal
+//! error.
 //!
-//! ## Whole programs
+//! ## Examples
 //!
-//! [`examples`] shows the four that are in the source folder, each run by a test: an echo service, a word count streamed
-//! between two processes, an actor on another node, and a language model.
+//! [`examples`] contains complete, tested applications: an echo service, a streaming word count, a
+//! remote actor, a custom model and a custom routing scorer.
 //!
-//! ## Below the types
+//! ## Low-level API
 //!
-//! Frames of bytes instead of values: [`StreamHandler`] with [`Mesh::endpoints`](starling_cluster::mesh::Mesh::endpoints) answers streams, [`Mesh::open`](starling_cluster::mesh::Mesh::open) opens
-//! one at a node in one incarnation, [`Mesh::publish`](starling_cluster::mesh::Mesh::publish) and [`Mesh::snapshot`](starling_cluster::mesh::Mesh::snapshot) are the directory.
+//! To serve raw byte streams, register a [`StreamHandler`] with
+//! [`Mesh::endpoints`](starling_cluster::mesh::Mesh::endpoints).
+//! [`Mesh::open`](starling_cluster::mesh::Mesh::open) opens a stream to a specific node
+//! incarnation. [`Mesh::publish`](starling_cluster::mesh::Mesh::publish) and
+//! [`Mesh::snapshot`](starling_cluster::mesh::Mesh::snapshot) write and read the service directory.
 //!
-//! # A whole node
+//! # Embedding a node
 //!
-//! [`node::Node`] is what `starling up` runs, with [`config::Config`] as its settings. `ARCHITECTURE.md` in the source
-//! folder walks a request through it.
+//! `starling up` runs a [`node::Node`] configured by [`config::Config`]. `ARCHITECTURE.md` in the
+//! repository describes the request path.
 #![forbid(unsafe_code)]
 
 pub mod cli;
@@ -328,15 +339,15 @@ pub mod node;
 pub mod routing;
 pub mod worker;
 
-/// The crates whose types appear in this library's functions, in the versions it uses.
+/// Re-exported because its types appear in the public API.
 pub use bytes;
-/// The crates whose types appear in this library's functions, in the versions it uses.
+/// Re-exported because its types appear in the public API.
 pub use futures;
-/// The crates whose types appear in this library's functions, in the versions it uses.
+/// Re-exported because its types appear in the public API.
 pub use ractor;
 pub use starling_cluster::config::ClusterConfig;
 pub use starling_cluster::config::ConfigError;
-pub use starling_cluster::config::Timings;
+pub use starling_cluster::config::LinkTimeouts;
 pub use starling_cluster::discovery::Instance;
 pub use starling_cluster::discovery::InstanceKind;
 pub use starling_cluster::discovery::Lifecycle;
@@ -345,20 +356,20 @@ pub use starling_cluster::discovery::NodeState;
 pub use starling_cluster::discovery::NodeView;
 pub use starling_cluster::discovery::Snapshot;
 pub use starling_cluster::mesh::ClusterError;
-pub use starling_cluster::mesh::Failed;
-pub use starling_cluster::mesh::LEAVE_MAX;
+pub use starling_cluster::mesh::FatalError;
+pub use starling_cluster::mesh::LEAVE_TIMEOUT;
 pub use starling_sdk::Mesh;
 pub use starling_sdk::Actor;
 pub use starling_sdk::ActorEvent;
 pub use starling_sdk::ActorHandle;
-pub use starling_sdk::Answers;
-pub use starling_sdk::Below;
+pub use starling_sdk::ResponseStream;
+pub use starling_sdk::InnerService;
 pub use starling_sdk::CallError;
 pub use starling_sdk::CallInfo;
 pub use starling_sdk::Candidate;
 pub use starling_sdk::Client;
 pub use starling_sdk::Component;
-pub use starling_sdk::DirectoryFault;
+pub use starling_sdk::DirectoryError;
 pub use starling_sdk::Duplex;
 pub use starling_sdk::Emitter;
 pub use starling_sdk::Endpoint;
@@ -372,13 +383,13 @@ pub use starling_sdk::JoinConfig;
 pub use starling_sdk::Lifetime;
 pub use starling_sdk::Monitor;
 pub use starling_sdk::Namespace;
-pub use starling_sdk::Opening;
+pub use starling_sdk::IncomingDuplex;
 pub use starling_sdk::Operator;
 pub use starling_sdk::Picker;
 pub use starling_sdk::Pipeline;
 pub use starling_sdk::Receiver;
 pub use starling_sdk::RemoteActor;
-pub use starling_sdk::RequestFault;
+pub use starling_sdk::RequestError;
 pub use starling_sdk::Sender;
 pub use starling_sdk::ServeError;
 pub use starling_sdk::ServedEndpoint;
@@ -386,23 +397,23 @@ pub use starling_sdk::Service;
 pub use starling_sdk::SpawnError;
 pub use starling_sdk::SpawnOptions;
 pub use starling_sdk::StopReason;
-pub use starling_sdk::TellError;
+pub use starling_sdk::SendError;
 pub use starling_sdk::current_call;
 pub use starling_sdk::emit;
 pub use starling_sdk::service_fn;
 pub use starling_cluster::security::ClusterKey;
-pub use starling_cluster::security::KeyError;
+pub use starling_cluster::security::KeyFileError;
 pub use starling_cluster::security::KeyRing;
 pub use starling_cluster::supervision;
 pub use starling_cluster::transport::stream::Acceptor;
-pub use starling_cluster::transport::stream::Advice;
+pub use starling_cluster::transport::stream::RetryAdvice;
 pub use starling_cluster::transport::stream::Context;
 pub use starling_cluster::transport::stream::Endpoints;
-pub use starling_cluster::transport::stream::Fault;
-pub use starling_cluster::transport::stream::FaultKind;
-pub use starling_cluster::transport::stream::Incoming;
-pub use starling_cluster::transport::stream::Layer;
-pub use starling_cluster::transport::stream::Opened;
+pub use starling_cluster::transport::stream::RpcError;
+pub use starling_cluster::transport::stream::RpcErrorKind;
+pub use starling_cluster::transport::stream::IncomingStream;
+pub use starling_cluster::transport::stream::ErrorLayer;
+pub use starling_cluster::transport::stream::OpenedStream;
 pub use starling_cluster::transport::stream::StreamError;
 pub use starling_cluster::transport::stream::StreamHandler;
 pub use starling_cluster::transport::stream::StreamRx;
@@ -416,7 +427,7 @@ pub use starling_ids::WorkerId;
 pub use starling_ids::baggage::Baggage;
 pub use starling_ids::baggage::BaggageError;
 
-/// The examples of the source folder, whole. Each is run by a test as the processes it describes.
+/// Source listings of the `examples/` directory.
 #[cfg(doc)]
 pub mod examples {
     #[doc = concat!("```rust,ignore\n", include_str!("../examples/echo.rs"), "```")]
@@ -431,7 +442,7 @@ pub mod examples {
     pub mod custom_scorer {}
 }
 
-/// The program in the README compiles.
+/// Compiles the README's code as a doc test.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,7 +1,8 @@
-//! The `starling` program. All of it is in the library, where tests and other programs can reach it.
+//! Entry point of the `starling` binary.
 #![forbid(unsafe_code)]
 
-/// A gateway makes some hundred small allocations for each request; this allocator takes a third of the usual one's time.
+/// The gateway makes hundreds of small allocations per request. mimalloc serves them in a third of
+/// the system allocator's time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

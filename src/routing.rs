@@ -1,34 +1,36 @@
-//! Choosing workers by rules of one's own: what a program needs to bring a scorer or a filter and to compose it.
+//! Extension API for custom routing scorers and filters.
 //!
-//! A scorer says what a request would cost on a worker, lower is better; a filter says who may not have it. Both see the
-//! same [`Question`]: the request, every worker in the columns of the [`Fleet`], and which of its blocks each worker
-//! holds. `examples/custom_scorer.rs` is one, started as a router of a running cluster.
+//! A scorer estimates a request's cost on a worker (lower is better), and a filter excludes
+//! workers. Both receive a [`ScoringContext`] with the request, the [`WorkerTable`] and each
+//! worker's prefix cache hits. See `examples/custom_scorer.rs`.
 
 pub use starling_protocol::constraints::Labels;
-pub use starling_protocol::constraints::Selector;
-pub use starling_protocol::constraints::Wishes;
-pub use starling_protocol::load::Rates;
-pub use starling_router::request::Ask;
-pub use starling_router::workers::table::Fleet;
-pub use starling_router::workers::table::Heard;
-pub use starling_router::workers::table::Places;
+pub use starling_protocol::constraints::LabelSelector;
+pub use starling_protocol::constraints::RoutingConstraints;
+pub use starling_protocol::load::StepRates;
+pub use starling_router::request::SchedulingRequest;
+pub use starling_router::workers::table::WorkerTable;
+pub use starling_router::workers::table::ReportedLoad;
+pub use starling_router::workers::table::WorkerLimits;
 pub use starling_router::workers::table::Slot;
-pub use starling_router::workers::table::Standing;
+pub use starling_router::workers::table::WorkerHealth;
 pub use starling_router::policy::Filter;
 pub use starling_router::policy::Params;
 pub use starling_router::policy::PolicyConfig;
 pub use starling_router::policy::PolicyError;
 pub use starling_router::policy::PolicyName;
-pub use starling_router::policy::Question;
+pub use starling_router::policy::ScoringContext;
 pub use starling_router::policy::Scorer;
 pub use starling_router::policy::Table;
 pub use starling_router::policy::Value;
 
-/// A policy from TOML, as it stands below `[policy]` in a configuration file. Names of parts are looked up when it is
-/// built, so a program adds its own with [`PolicyConfig::with_scorer`] and [`PolicyConfig::with_filter`] afterwards.
+/// Parses the contents of a `[policy]` TOML table.
+///
+/// Names are resolved when the policy is built, so custom components can be registered afterwards
+/// with [`PolicyConfig::with_scorer`] and [`PolicyConfig::with_filter`].
 ///
 /// # Errors
-/// Names the key that is wrong, and what would be right.
+/// Fails on malformed TOML or an invalid key.
 pub fn policy(toml: &str) -> Result<PolicyConfig, PolicyError> {
     let table: Table = toml::from_str(toml).map_err(|error| PolicyError::new("policy", error.message()))?;
     PolicyConfig::try_from(table)

@@ -1,13 +1,14 @@
-//! What a program needs to serve a language model of its own behind the cluster's gateways.
+//! Extension API for serving a custom model through the cluster's gateways.
 //!
-//! A model is a [`Backend`] that computes batches: scheduling, paged cache, prefix reuse, streaming and cancellation are
-//! the engine's. [`TextModel`] adds a tokenizer with one token a byte, so that a made-up model needs no file; a real one
-//! implements [`LoadedModel`] with its own tokenizer. [`Node::start`] makes it a worker that routers find.
+//! A [`Backend`] implements the forward pass. The engine provides scheduling, the paged KV cache,
+//! prefix caching, streaming and cancellation. [`TextModel`] adds a byte-level tokenizer that needs
+//! no files; implement [`LoadedModel`] to supply another. [`Node::start`] registers the model as a
+//! worker.
 
 pub use starling_actors::tree::Node;
 pub use starling_actors::tree::NodeError;
 pub use starling_actors::tree::NodeOptions;
-pub use starling_actors::worker::config::WorkerRole;
+pub use starling_actors::worker::config::WorkerConfig;
 pub use starling_engine::Engine;
 pub use starling_engine::EngineError;
 pub use crate::config::EngineKind;
@@ -20,12 +21,12 @@ pub use starling_engine::backend::Backend;
 pub use starling_engine::backend::Batch;
 pub use starling_engine::backend::BatchItem;
 pub use starling_engine::backend::BlockSlot;
-pub use starling_engine::backend::Computed;
-pub use starling_engine::backend::Row;
+pub use starling_engine::backend::ForwardOutput;
+pub use starling_engine::backend::LogitsRow;
 pub use starling_engine::core::CoreEngine;
 pub use starling_engine::stall::report_progress;
 pub use starling_ids::TokenId;
-pub use starling_protocol::disagg::Role;
+pub use starling_protocol::disagg::WorkerRole;
 pub use starling_protocol::model::Capabilities;
 pub use starling_protocol::model::EngineLimits;
 pub use starling_protocol::model::ModelCard;
@@ -34,20 +35,17 @@ pub use starling_protocol::tokenizer::TokenizerBundle;
 use starling_engine::simulated::SimulatedModel;
 use starling_ids::ModelId;
 
-/// Cache that each engine of a [`TextModel`] is given, bytes.
-const KV_BYTES: usize = 64 << 20;
-/// Sequences computed in one step by each.
-const SEQUENCES_MAX: u32 = 64;
-/// Sequences queued at each.
-const WAITING_MAX: u32 = 256;
-/// Tokens computed in one step by each.
-const BATCH_TOKENS_MAX: u32 = 2_048;
+/// KV cache size per engine.
+const KV_CACHE_BYTES: usize = 64 << 20;
+const MAX_NUM_SEQS: u32 = 64;
+const MAX_NUM_WAITING_SEQS: u32 = 256;
+const MAX_NUM_BATCHED_TOKENS: u32 = 2_048;
 
-/// A model over bytes, whose next byte a [`Backend`] chooses. 32,768 tokens of context, a chat template included.
+/// A byte-level model driven by a [`Backend`], with a chat template and a 32,768-token context.
 pub struct TextModel {
     capabilities: Capabilities,
     bundle: TokenizerBundle,
-    make: Box<dyn Fn(Capabilities) -> Box<dyn Engine> + Send + Sync>,
+    make_engine: Box<dyn Fn(Capabilities) -> Box<dyn Engine> + Send + Sync>,
 }
 
 impl std::fmt::Debug for TextModel {
@@ -57,14 +55,14 @@ impl std::fmt::Debug for TextModel {
 }
 
 impl TextModel {
-    /// The token that ends an answer.
-    pub const END: TokenId = 257;
+    /// The end-of-sequence token.
+    pub const EOS: TokenId = 257;
 
-    /// A model served as `name`; `make` builds the backend of each engine.
+    /// Creates a model served as `name`. Each engine calls `make_backend` once.
     ///
     /// # Errors
-    /// [`LoadError::Options`] when the name cannot be one.
-    pub fn new<B>(name: &str, make: impl Fn() -> B + Send + Sync + 'static) -> Result<Self, LoadError>
+    /// Returns [`LoadError::Options`] if `name` is not a valid model ID.
+    pub fn new<B>(name: &str, make_backend: impl Fn() -> B + Send + Sync + 'static) -> Result<Self, LoadError>
     where
         B: Backend + 'static,
     {
@@ -72,20 +70,20 @@ impl TextModel {
         let base = SimulatedModel::load(&ModelOptions {
             path: None,
             served_name: Some(id),
-            kv_bytes: KV_BYTES,
-            sequences_max: SEQUENCES_MAX,
-            waiting_max: WAITING_MAX,
-            batch_tokens_max: BATCH_TOKENS_MAX,
+            kv_bytes: KV_CACHE_BYTES,
+            max_num_seqs: MAX_NUM_SEQS,
+            max_waiting: MAX_NUM_WAITING_SEQS,
+            max_num_batched_tokens: MAX_NUM_BATCHED_TOKENS,
             identity: Default::default(),
         })?;
-        let mut capabilities = base.engine().capabilities().clone();
+        let mut capabilities = base.create_engine().capabilities().clone();
         "custom".clone_into(&mut capabilities.card.architecture);
-        let make = Box::new(move |capabilities| Box::new(CoreEngine::new(make(), capabilities)) as Box<dyn Engine>);
-        Ok(Self { capabilities, bundle: base.bundle().clone(), make }.with_revision(""))
+        let make_engine = Box::new(move |capabilities| Box::new(CoreEngine::new(make_backend(), capabilities)) as Box<dyn Engine>);
+        Ok(Self { capabilities, bundle: base.bundle().clone(), make_engine }.with_revision(""))
     }
 
-    /// Sets the model's revision. Change it whenever the backend's output changes: workers of different revisions
-    /// share no KV blocks and never continue each other's requests.
+    /// Sets the model's revision. Change it whenever the backend's output changes: workers of
+    /// different revisions share no KV blocks and never continue each other's requests.
     #[must_use]
     pub fn with_revision(mut self, revision: &str) -> Self {
         let card = &mut self.capabilities.card;
@@ -100,23 +98,24 @@ impl TextModel {
         self
     }
 
-    /// The token of a byte.
+    /// Returns the token that encodes `byte`.
     #[must_use]
     pub fn token(byte: u8) -> TokenId {
-        TokenId::from(order().0[usize::from(byte)])
+        TokenId::from(byte_token_tables().0[usize::from(byte)])
     }
 
-    /// The byte of a token; `None` for those that begin and end messages.
+    /// Returns the byte that `token` encodes, or `None` for special tokens.
     #[must_use]
     pub fn byte(token: TokenId) -> Option<u8> {
-        order().1.get(usize::try_from(token).ok()?).copied()
+        byte_token_tables().1.get(usize::try_from(token).ok()?).copied()
     }
 }
 
-/// Token of each byte and byte of each token: visible Latin-1 first, as byte-level tokenizers number them.
-fn order() -> &'static ([u8; 256], [u8; 256]) {
-    static ORDER: std::sync::OnceLock<([u8; 256], [u8; 256])> = std::sync::OnceLock::new();
-    ORDER.get_or_init(|| {
+/// Returns the byte-to-token and token-to-byte tables. Printable Latin-1 comes first, as in
+/// byte-level BPE.
+fn byte_token_tables() -> &'static ([u8; 256], [u8; 256]) {
+    static TABLES: std::sync::OnceLock<([u8; 256], [u8; 256])> = std::sync::OnceLock::new();
+    TABLES.get_or_init(|| {
         let visible = |byte: &u8| matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff);
         let all = || 0..=u8::MAX;
         let (mut tokens, mut bytes) = ([0; 256], [0; 256]);
@@ -138,8 +137,8 @@ impl LoadedModel for TextModel {
         &self.bundle
     }
 
-    fn engine(&self) -> Box<dyn Engine> {
-        (self.make)(self.capabilities.clone())
+    fn create_engine(&self) -> Box<dyn Engine> {
+        (self.make_engine)(self.capabilities.clone())
     }
 }
 
@@ -147,11 +146,11 @@ impl LoadedModel for TextModel {
 mod tests {
     use super::*;
 
-    struct Silent;
+    struct FailingBackend;
 
-    impl Backend for Silent {
-        fn forward(&mut self, _batch: &Batch<'_>) -> Result<Computed<'_>, EngineError> {
-            Err(EngineError::Step("says nothing".to_owned()))
+    impl Backend for FailingBackend {
+        fn forward(&mut self, _batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
+            Err(EngineError::Step("forward pass not implemented".to_owned()))
         }
 
         fn read_block(&self, _slot: BlockSlot) -> Vec<u8> {
@@ -164,9 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_those_of_the_tokenizer_that_gateways_get() {
-        let model = TextModel::new("silent", || Silent).unwrap();
-        assert_eq!(model.card().eos_ids, [TextModel::END]);
+    fn byte_mapping_matches_tokenizer_bundle() {
+        let model = TextModel::new("silent", || FailingBackend).unwrap();
+        assert_eq!(model.card().eos_ids, [TextModel::EOS]);
         let bundle: serde_json::Value = serde_json::from_str(&model.bundle().tokenizer_json).unwrap();
         for byte in b'!'..=b'~' {
             assert_eq!(bundle["model"]["vocab"][char::from(byte).to_string()], TextModel::token(byte));
@@ -175,7 +174,7 @@ mod tests {
         for byte in 0..=u8::MAX {
             assert_eq!(TextModel::byte(TextModel::token(byte)), Some(byte));
         }
-        assert_eq!(TextModel::byte(TextModel::END), None);
-        assert_eq!(model.engine().capabilities().card.id, ModelId::new("silent").unwrap());
+        assert_eq!(TextModel::byte(TextModel::EOS), None);
+        assert_eq!(model.create_engine().capabilities().card.id, ModelId::new("silent").unwrap());
     }
 }

@@ -16,8 +16,8 @@ use arch::modules::ModuleTree;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// The workspace crates that each crate may depend on outside tests, without the `starling-` prefix. The root package
-/// and the benchmarks may depend on any of them.
+/// The workspace crates that each crate may depend on outside tests, without the `starling-`
+/// prefix. The root package and the benchmarks may depend on any of them.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ids", &[]),
     ("metrics", &[]),
@@ -44,8 +44,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 const RUNTIME_FREE_CRATES: &[&str] = &["router", "protocol", "kv", "balance", "metrics", "ids"];
 const RUNTIME_CRATES: &[&str] = &["tokio", "ractor", "ractor_cluster", "axum", "hyper", "reqwest"];
 
-/// Files and folders that must use neither [`RUNTIME_CRATES`] nor [`IO_PATHS`], so that they can be simulated and
-/// tested deterministically.
+/// Files and folders that must use neither [`RUNTIME_CRATES`] nor [`IO_PATHS`], so that they can be
+/// simulated and tested deterministically.
 const IO_FREE: &[&str] = &[
     "actors/backends/remote/src/kv_events",
     "actors/backends/remote/src/protocol",

@@ -1,4 +1,5 @@
-//! Checks that `docs/reference` matches the settings and metrics tables. `make docs-reference` regenerates the pages.
+//! Checks that `docs/reference` matches the settings and metrics tables. `make docs-reference`
+//! regenerates the pages.
 
 use std::path::Path;
 

@@ -1,48 +1,47 @@
-//! Where an actor shows its face to streams, and where its successor takes over.
+//! Holds the running actor's handle for endpoints that outlive actor restarts.
 //!
-//! An endpoint is registered once; the actor behind it comes and goes. Its state holds the [`Seated`] guard, so
-//! however it dies the seat is empty at that moment and streams are refused as unavailable instead of waiting.
+//! The actor's state owns a [`SlotGuard`], so the slot empties however the actor exits. New streams
+//! then fail with `Unavailable` instead of waiting.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 
-/// A place for one living actor's face.
 #[derive(Debug)]
-pub(crate) struct Seat<T> {
-    face: ArcSwapOption<T>,
+pub(crate) struct HandleSlot<T> {
+    handle: ArcSwapOption<T>,
 }
 
-impl<T> Default for Seat<T> {
+impl<T> Default for HandleSlot<T> {
     fn default() -> Self {
-        Self { face: ArcSwapOption::empty() }
+        Self { handle: ArcSwapOption::empty() }
     }
 }
 
-impl<T> Seat<T> {
-    /// The face of the actor that lives now.
-    pub(crate) fn now(&self) -> Option<Arc<T>> {
-        self.face.load_full()
+impl<T> HandleSlot<T> {
+    /// Returns the current handle, or `None` if the actor is not running.
+    pub(crate) fn get(&self) -> Option<Arc<T>> {
+        self.handle.load_full()
     }
 
-    /// Shows a face until the guard is dropped or a successor shows its own.
-    pub(crate) fn sit(self: &Arc<Self>, face: Arc<T>) -> Seated<T> {
-        self.face.store(Some(face.clone()));
-        Seated { seat: self.clone(), face }
+    /// Publishes `handle` until the guard is dropped or another handle is installed.
+    pub(crate) fn install(self: &Arc<Self>, handle: Arc<T>) -> SlotGuard<T> {
+        self.handle.store(Some(handle.clone()));
+        SlotGuard { slot: self.clone(), handle }
     }
 }
 
-/// Empties the seat when dropped, unless a successor sits there.
+/// Clears the slot on drop, unless a newer handle has been installed.
 #[derive(Debug)]
-pub(crate) struct Seated<T> {
-    seat: Arc<Seat<T>>,
-    face: Arc<T>,
+pub(crate) struct SlotGuard<T> {
+    slot: Arc<HandleSlot<T>>,
+    handle: Arc<T>,
 }
 
-impl<T> Drop for Seated<T> {
+impl<T> Drop for SlotGuard<T> {
     fn drop(&mut self) {
-        let own = Some(self.face.clone());
-        self.seat.face.compare_and_swap(&own, None);
+        let installed = Some(self.handle.clone());
+        self.slot.handle.compare_and_swap(&installed, None);
     }
 }
 
@@ -51,13 +50,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_leaver_does_not_unseat_its_successor() {
-        let seat = Arc::new(Seat::default());
-        let first = seat.sit(Arc::new(1));
-        let second = seat.sit(Arc::new(2));
+    fn stale_guard_does_not_clear_newer_handle() {
+        let slot = Arc::new(HandleSlot::default());
+        let first = slot.install(Arc::new(1));
+        let second = slot.install(Arc::new(2));
         drop(first);
-        assert_eq!(seat.now().as_deref(), Some(&2));
+        assert_eq!(slot.get().as_deref(), Some(&2));
         drop(second);
-        assert_eq!(seat.now(), None);
+        assert_eq!(slot.get(), None);
     }
 }

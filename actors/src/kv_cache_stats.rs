@@ -1,56 +1,57 @@
-//! A worker's caches in numbers, for people: `starling kv`. Pure.
+//! Per-tier KV cache statistics for `starling kv`.
 //!
-//! Rows cross nodes as MessagePack; fields are only ever appended.
+//! The statistics are sent between nodes as MessagePack, so new fields must be appended.
 
 use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::WorkerId;
-use starling_kv::offload::TierLoad;
-use starling_kv::offload::TierStats;
+use starling_kv::offload::TierUsage;
+use starling_kv::offload::OffloadStats;
 use starling_protocol::load::EngineLoad;
 
-/// One tier of one worker. Counters rise from the start of its engine.
+/// Statistics for one cache tier of one worker. Counters reset when the engine restarts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct CacheRow {
+pub struct CacheTierStats {
     /// `NODE/INDEX`.
     pub worker: String,
     /// `device`, `host` or `disk`.
     pub tier: String,
-    /// Blocks there now.
+    /// Blocks currently stored.
     pub blocks: u64,
-    /// Blocks that fit.
+    /// Capacity in blocks.
     pub blocks_max: u64,
-    /// Bytes of one block; 0 where it is not known.
+    /// Size of one block; 0 if unknown.
     pub block_bytes: u64,
-    /// On the device: prompt tokens that were looked for. Below: blocks that were not on the device and were looked for.
+    /// Lookups: prompt tokens for the device tier, blocks missing from the device for offload
+    /// tiers.
     pub asked: u64,
-    /// Those of them that were used from this tier.
+    /// Lookups served from this tier.
     pub hits: u64,
-    /// Blocks written to it.
+    /// Blocks written.
     pub stored: u64,
-    /// Blocks that made room for others.
+    /// Blocks evicted.
     pub evicted: u64,
-    /// Blocks not taken: asked for too seldom, or too many on their way.
+    /// Blocks rejected by the admission policy or dropped because too many writes were pending.
     pub refused: u64,
-    /// Blocks that could not be read, were not as written, or could not be written.
+    /// Blocks that were corrupt or failed to be read or written.
     pub faults: u64,
-    /// Requests that stopped waiting for it and computed.
+    /// Requests that timed out waiting for offloaded blocks and recomputed them.
     pub late: u64,
-    /// Bytes a second to the device; 0 when not measured.
+    /// Onboarding bandwidth; 0 until measured.
     pub bytes_per_second: f64,
 }
 
-impl CacheRow {
-    /// Share of what was looked for that was used from here, 0 to 1; `None` before anything was.
+impl CacheTierStats {
+    /// Returns the hit rate from 0 to 1, or `None` before the first lookup.
     #[must_use]
-    pub fn hit_share(&self) -> Option<f64> {
+    pub fn hit_rate(&self) -> Option<f64> {
         (self.asked > 0).then(|| self.hits as f64 / self.asked as f64)
     }
 }
 
-/// The rows of a worker, device first; a tier that is not there has none.
-pub(crate) fn rows(worker: &WorkerId, load: &EngineLoad, stats: Option<&TierStats>) -> Vec<CacheRow> {
-    let device = CacheRow {
+/// Returns statistics for each enabled tier, device first.
+pub(crate) fn collect_tier_stats(worker: &WorkerId, load: &EngineLoad, stats: Option<&OffloadStats>) -> Vec<CacheTierStats> {
+    let device = CacheTierStats {
         worker: worker.to_string(),
         tier: "device".to_owned(),
         blocks: u64::from(load.blocks_pinned) + u64::from(load.blocks_cached),
@@ -65,23 +66,23 @@ pub(crate) fn rows(worker: &WorkerId, load: &EngineLoad, stats: Option<&TierStat
         late: 0,
         bytes_per_second: 0.0,
     };
-    let below = |stats: &TierStats, tier: &str, load: &TierLoad| CacheRow {
+    let offload_row = |stats: &OffloadStats, tier: &str, load: &TierUsage| CacheTierStats {
         tier: tier.to_owned(),
         blocks: load.blocks,
-        blocks_max: load.blocks_max,
-        asked: stats.asked,
+        blocks_max: load.max_blocks,
+        asked: stats.lookups,
         hits: load.fetched,
         stored: load.stored,
         evicted: load.evicted,
-        refused: load.refused + load.dropped,
-        faults: load.unreadable + load.corrupt + load.unwritten,
-        late: stats.late,
+        refused: load.rejected + load.dropped,
+        faults: load.read_errors + load.corrupt + load.write_errors,
+        late: stats.timeouts,
         bytes_per_second: load.bytes_per_second,
         ..device.clone()
     };
-    let lower = stats.map(|stats| [below(stats, "host", &stats.host), below(stats, "disk", &stats.disk)]);
-    let there = lower.into_iter().flatten().filter(|row| row.blocks_max > 0).collect::<Vec<_>>();
-    std::iter::once(device.clone()).chain(there).collect()
+    let offload_rows = stats.map(|stats| [offload_row(stats, "host", &stats.host), offload_row(stats, "disk", &stats.disk)]);
+    let enabled = offload_rows.into_iter().flatten().filter(|row| row.blocks_max > 0).collect::<Vec<_>>();
+    std::iter::once(device.clone()).chain(enabled).collect()
 }
 
 #[cfg(test)]
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_for_each_tier_that_is_there() {
+    fn only_enabled_tiers_are_reported() {
         let worker = WorkerId { node: NodeId::new("n").expect("name"), index: 1 };
         let load = EngineLoad {
             blocks_total: 10,
@@ -100,12 +101,12 @@ mod tests {
             tokens_prefilled: 10,
             ..EngineLoad::default()
         };
-        assert_eq!(rows(&worker, &load, None).len(), 1);
-        let disk = TierLoad { blocks: 5, blocks_max: 100, fetched: 6, corrupt: 1, unwritten: 2, ..TierLoad::default() };
-        let stats = TierStats { block_bytes: 7, asked: 12, disk, ..TierStats::default() };
-        let rows = rows(&worker, &load, Some(&stats));
+        assert_eq!(collect_tier_stats(&worker, &load, None).len(), 1);
+        let disk = TierUsage { blocks: 5, max_blocks: 100, fetched: 6, corrupt: 1, write_errors: 2, ..TierUsage::default() };
+        let stats = OffloadStats { block_bytes: 7, lookups: 12, disk, ..OffloadStats::default() };
+        let rows = collect_tier_stats(&worker, &load, Some(&stats));
         let tiers: Vec<&str> = rows.iter().map(|row| row.tier.as_str()).collect();
         assert_eq!(tiers, ["device", "disk"]);
-        assert_eq!((rows[0].hit_share(), rows[1].hit_share(), rows[1].faults), (Some(0.75), Some(0.5), 3));
+        assert_eq!((rows[0].hit_rate(), rows[1].hit_rate(), rows[1].faults), (Some(0.75), Some(0.5), 3));
     }
 }

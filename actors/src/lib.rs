@@ -1,7 +1,8 @@
 //! The actors that serve inference requests, and the client that submits requests to them.
 //!
 //! - [`worker`] runs an engine, and [`transfer`] moves KV blocks between workers.
-//! - [`indexer`] tracks which workers cache which prefixes, and [`router`] uses that index to select a worker.
+//! - [`indexer`] tracks which workers cache which prefixes, and [`router`] uses that index to
+//!   select a worker.
 //! - [`planner`] makes autoscaling decisions, and [`rate_limit`] enforces per-tenant token limits.
 //! - [`client`] routes a request, streams its output and handles failover and migration.
 //! - [`catalog`] lists the models and workers in the cluster.

@@ -1,4 +1,4 @@
-//! A small deterministic engine with faults on request, and a node around it, for the tests of this crate.
+//! Test harness: a deterministic engine with fault injection and an in-process node.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -42,12 +42,12 @@ use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-use crate::client::Call;
+use crate::client::GenerateCall;
 use crate::client::GenerateStream;
 use crate::tree::Node;
 use crate::tree::NodeOptions;
-use crate::worker::config::WorkerRole;
-use starling_protocol::disagg::Role;
+use crate::worker::config::WorkerConfig;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
@@ -57,21 +57,20 @@ use starling_router::queue::QueueConfig;
 pub(crate) const PANIC_TOKEN: TokenId = 6_666;
 /// A prompt with this token makes the engine end that sequence with an error.
 pub(crate) const ERROR_TOKEN: TokenId = 4_444;
-/// A prompt with this token blocks the engine's step, reporting progress, while [`TestModel::long_step`] is set.
+/// A prompt with this token blocks the engine's step, reporting progress, while
+/// [`TestModel::long_step`] is set.
 pub(crate) const LONG_STEP_TOKEN: TokenId = 5_555;
-const BLOCK_TOKENS: usize = 16;
-const CONTEXT: u32 = 4_096;
+const BLOCK_SIZE: usize = 16;
+const CONTEXT_LENGTH: u32 = 4_096;
 
-/// The knobs of a test model.
 #[derive(Debug, Clone)]
 pub(crate) struct TestModel {
-    pub(crate) step_takes: Duration,
-    /// Added to a step for each prompt token it computes.
-    pub(crate) prefill_takes: Duration,
-    pub(crate) sequences_max: u32,
-    pub(crate) waiting_max: u32,
-    /// The most sequences that any engine of this model had at one time.
-    pub(crate) peak: Arc<AtomicUsize>,
+    pub(crate) step_time: Duration,
+    pub(crate) prefill_time_per_token: Duration,
+    pub(crate) max_num_seqs: u32,
+    pub(crate) max_waiting: u32,
+    /// Highest number of concurrent sequences on any engine of this model.
+    pub(crate) peak_sequences: Arc<AtomicUsize>,
     pub(crate) long_step: Arc<AtomicBool>,
     pub(crate) card: ModelCard,
     pub(crate) bundle: TokenizerBundle,
@@ -85,26 +84,26 @@ impl TestModel {
             bos_token: None,
             eos_token: None,
             add_bos: false,
-            drawing: Default::default(),
+            sampling_defaults: Default::default(),
         };
         let parts = SeedParts { model: "test", tokenizer_digest: "t", ..SeedParts::default() };
         let card = ModelCard {
             id: ModelId::new("test").expect("name"),
             architecture: "test".to_owned(),
             checkpoint: String::new(),
-            context_length: CONTEXT,
+            context_length: CONTEXT_LENGTH,
             vocab_size: 10_000,
-            block_tokens: BLOCK_TOKENS as u32,
+            block_size: BLOCK_SIZE as u32,
             bundle_digest: bundle.digest(),
             eos_ids: Vec::new(),
             hash_seed: HashSeed::new(parts),
         };
         Self {
-            step_takes: Duration::ZERO,
-            prefill_takes: Duration::ZERO,
-            sequences_max: 64,
-            waiting_max: 64,
-            peak: Arc::default(),
+            step_time: Duration::ZERO,
+            prefill_time_per_token: Duration::ZERO,
+            max_num_seqs: 64,
+            max_waiting: 64,
+            peak_sequences: Arc::default(),
             long_step: Arc::default(),
             card,
             bundle,
@@ -112,7 +111,7 @@ impl TestModel {
     }
 
     pub(crate) fn slow(ms: u64) -> Self {
-        Self { step_takes: Duration::from_millis(ms), ..Self::new() }
+        Self { step_time: Duration::from_millis(ms), ..Self::new() }
     }
 }
 
@@ -125,30 +124,30 @@ impl LoadedModel for TestModel {
         &self.bundle
     }
 
-    fn engine(&self) -> Box<dyn Engine> {
+    fn create_engine(&self) -> Box<dyn Engine> {
         let limits = EngineLimits {
-            sequences_max: self.sequences_max,
-            waiting_max: self.waiting_max,
-            batch_tokens_max: 512,
+            max_num_seqs: self.max_num_seqs,
+            max_waiting: self.max_waiting,
+            max_num_batched_tokens: 512,
             kv_blocks: 1_024,
         };
         let capabilities = Capabilities { card: self.card.clone(), layout_digest: 1, limits };
         Box::new(TestEngine {
             capabilities,
-            peak: self.peak.clone(),
+            peak_sequences: self.peak_sequences.clone(),
             long_step: self.long_step.clone(),
-            takes: self.step_takes,
-            prefill_takes: self.prefill_takes,
+            step_time: self.step_time,
+            prefill_time_per_token: self.prefill_time_per_token,
             waiting: VecDeque::new(),
             running: Vec::new(),
             cache: HashSet::new(),
-            chains: HashMap::new(),
+            parents: HashMap::new(),
             load: EngineLoad::default(),
         })
     }
 }
 
-struct Running {
+struct RunningSequence {
     request: SequenceRequest,
     sampled: u32,
     cached: u32,
@@ -156,36 +155,36 @@ struct Running {
 
 struct TestEngine {
     capabilities: Capabilities,
-    peak: Arc<AtomicUsize>,
+    peak_sequences: Arc<AtomicUsize>,
     long_step: Arc<AtomicBool>,
-    takes: Duration,
-    prefill_takes: Duration,
+    step_time: Duration,
+    prefill_time_per_token: Duration,
     waiting: VecDeque<SequenceRequest>,
-    running: Vec<Running>,
+    running: Vec<RunningSequence>,
     cache: HashSet<BlockHash>,
-    chains: HashMap<BlockHash, Option<BlockHash>>,
+    parents: HashMap<BlockHash, Option<BlockHash>>,
     load: EngineLoad,
 }
 
 impl TestEngine {
     fn start(&mut self, request: SequenceRequest, events: &mut Vec<KvEvent>) {
-        let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_TOKENS);
+        let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_SIZE);
         let hits = hashes.iter().take_while(|hash| self.cache.contains(hash)).count();
-        let cached = (hits * BLOCK_TOKENS).min(request.prompt.len() - 1) as u32;
+        let cached = (hits * BLOCK_SIZE).min(request.prompt.len() - 1) as u32;
         self.load.tokens_cached += u64::from(cached);
         self.load.tokens_prefilled += request.prompt.len() as u64 - u64::from(cached);
         let parent = hits.checked_sub(1).map(|last| hashes[last]);
-        let mut before = parent;
+        let mut previous = parent;
         for hash in &hashes[hits..] {
             self.cache.insert(*hash);
-            self.chains.insert(*hash, before);
-            before = Some(*hash);
+            self.parents.insert(*hash, previous);
+            previous = Some(*hash);
         }
         if hits < hashes.len() {
             events.push(KvEvent::Stored { parent, blocks: hashes[hits..].to_vec() });
         }
-        let sampled = request.answered;
-        self.running.push(Running { request, sampled, cached });
+        let sampled = request.resumed_tokens;
+        self.running.push(RunningSequence { request, sampled, cached });
     }
 }
 
@@ -195,15 +194,15 @@ impl Engine for TestEngine {
     }
 
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
-        let limit = self.capabilities.limits.waiting_max as usize;
+        let limit = self.capabilities.limits.max_waiting as usize;
         if request.prompt.is_empty() {
-            return Err(SubmitError::Empty);
+            return Err(SubmitError::EmptyPrompt);
         }
         if self.waiting.len() >= limit {
-            return Err(SubmitError::Full { waiting: self.waiting.len(), limit });
+            return Err(SubmitError::QueueFull { waiting: self.waiting.len(), limit });
         }
         self.waiting.push_back(request);
-        self.peak.fetch_max(self.waiting.len() + self.running.len(), Ordering::Relaxed);
+        self.peak_sequences.fetch_max(self.waiting.len() + self.running.len(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -217,27 +216,27 @@ impl Engine for TestEngine {
     fn step(&mut self) -> Result<StepOutput, EngineError> {
         let mut output = StepOutput::default();
         let before = self.load.tokens_prefilled;
-        while self.running.len() < self.capabilities.limits.sequences_max as usize {
+        while self.running.len() < self.capabilities.limits.max_num_seqs as usize {
             let Some(request) = self.waiting.pop_front() else { break };
             self.start(request, &mut output.events);
         }
         output.idle = self.running.is_empty();
         let prefilled = u32::try_from(self.load.tokens_prefilled - before).unwrap_or(u32::MAX);
-        output.takes = if output.idle { Duration::ZERO } else { self.takes + self.prefill_takes * prefilled };
+        output.simulated_time = if output.idle { Duration::ZERO } else { self.step_time + self.prefill_time_per_token * prefilled };
         for running in &mut self.running {
             let prompt = &running.request.prompt;
-            assert!(!prompt.contains(&PANIC_TOKEN), "the engine was asked to panic");
+            assert!(!prompt.contains(&PANIC_TOKEN), "injected engine panic");
             while prompt.contains(&LONG_STEP_TOKEN) && self.long_step.load(Ordering::SeqCst) {
                 starling_engine::stall::report_progress();
                 std::thread::park_timeout(Duration::from_millis(10));
             }
-            let first = running.sampled == running.request.answered;
+            let first = running.sampled == running.request.resumed_tokens;
             running.sampled += 1;
             self.load.tokens_generated += 1;
             let finish = if prompt.contains(&ERROR_TOKEN) {
                 Some(FinishReason::Error)
             } else {
-                (running.sampled - running.request.answered >= running.request.stop.tokens_max)
+                (running.sampled - running.request.resumed_tokens >= running.request.stop.max_tokens)
                     .then_some(FinishReason::Length)
             };
             let seed = running.request.sampling.seed as TokenId;
@@ -249,8 +248,8 @@ impl Engine for TestEngine {
                 finish,
             });
         }
-        let ended: Vec<_> = output.deltas.iter().filter(|delta| delta.finish.is_some()).map(|delta| delta.id).collect();
-        self.running.retain(|running| !ended.contains(&running.request.id));
+        let finished: Vec<_> = output.deltas.iter().filter(|delta| delta.finish.is_some()).map(|delta| delta.id).collect();
+        self.running.retain(|running| !finished.contains(&running.request.id));
         Ok(output)
     }
 
@@ -265,7 +264,7 @@ impl Engine for TestEngine {
     }
 
     fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        self.chains.iter().map(|(hash, parent)| (*parent, *hash)).collect()
+        self.parents.iter().map(|(hash, parent)| (*parent, *hash)).collect()
     }
 
     fn export_block(&self, _hash: BlockHash) -> Option<ExportedBlock> {
@@ -273,7 +272,7 @@ impl Engine for TestEngine {
     }
 
     fn import_block(&mut self, _block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        Err(EngineError::Block("not in tests".to_owned()))
+        Err(EngineError::Block("the test engine does not import blocks".to_owned()))
     }
 
     fn clear_cache(&mut self) -> Vec<KvEvent> {
@@ -282,53 +281,53 @@ impl Engine for TestEngine {
     }
 }
 
-/// A whole node in this process.
-pub(crate) struct Rig {
+/// An in-process node with its own mesh.
+pub(crate) struct TestNode {
     pub(crate) mesh: Mesh,
     pub(crate) node: Node,
     _dir: tempfile::TempDir,
 }
 
-impl Rig {
-    pub(crate) async fn start(name: &str, model: TestModel, count: u16, router: bool) -> Self {
-        Self::join(name, Some((model, count)), router, Vec::new()).await
+impl TestNode {
+    pub(crate) async fn start(name: &str, model: TestModel, num_workers: u16, router: bool) -> Self {
+        Self::join(name, Some((model, num_workers)), router, Vec::new()).await
     }
 
-    /// Every worker of this model serving and heard.
-    pub(crate) async fn with_model(name: &str, model: Arc<dyn LoadedModel>, count: u16) -> Self {
-        let role = WorkerRole { model, engine: "simulated".to_owned(), count, duty: Role::Both };
-        let options = NodeOptions { worker: Some(role), router: true, ..NodeOptions::default() };
-        let rig = Self::begin(name, options, Vec::new()).await;
-        rig.heard(count).await;
-        rig
+    /// Like [`Self::start_ready`], with any model.
+    pub(crate) async fn with_model(name: &str, model: Arc<dyn LoadedModel>, num_workers: u16) -> Self {
+        let worker_config = WorkerConfig { model, engine: "simulated".to_owned(), count: num_workers, role: WorkerRole::Both };
+        let options = NodeOptions { worker: Some(worker_config), router: true, ..NodeOptions::default() };
+        let harness = Self::with_options(name, options, Vec::new()).await;
+        harness.wait_for_workers(num_workers).await;
+        harness
     }
 
-    /// The same as [`Rig::ready`] with another queue.
-    pub(crate) async fn queueing(name: &str, model: TestModel, count: u16, queue: QueueConfig) -> Self {
-        let role = WorkerRole { model: Arc::new(model), engine: "test".to_owned(), count, duty: Role::Both };
-        let options = NodeOptions { worker: Some(role), router: true, queue, ..NodeOptions::default() };
-        let rig = Self::begin(name, options, Vec::new()).await;
-        rig.heard(count).await;
-        rig
+    /// Like [`Self::start_ready`], with a custom queue configuration.
+    pub(crate) async fn with_queue(name: &str, model: TestModel, num_workers: u16, queue: QueueConfig) -> Self {
+        let worker_config = WorkerConfig { model: Arc::new(model), engine: "test".to_owned(), count: num_workers, role: WorkerRole::Both };
+        let options = NodeOptions { worker: Some(worker_config), router: true, queue, ..NodeOptions::default() };
+        let harness = Self::with_options(name, options, Vec::new()).await;
+        harness.wait_for_workers(num_workers).await;
+        harness
     }
 
-    /// A node with workers of this model and without a router, which joins others through seeds.
-    pub(crate) async fn join_model(name: &str, model: Arc<dyn LoadedModel>, count: u16, seeds: Vec<String>) -> Self {
-        let role = WorkerRole { model, engine: "simulated".to_owned(), count, duty: Role::Both };
-        let rig = Self::begin(name, NodeOptions { worker: Some(role), ..NodeOptions::default() }, seeds).await;
-        within("ready", rig.node.ready()).await;
-        rig
+    /// Starts a worker-only node that joins through `seeds`, and waits until it is ready.
+    pub(crate) async fn join_with_model(name: &str, model: Arc<dyn LoadedModel>, num_workers: u16, seeds: Vec<String>) -> Self {
+        let worker_config = WorkerConfig { model, engine: "simulated".to_owned(), count: num_workers, role: WorkerRole::Both };
+        let harness = Self::with_options(name, NodeOptions { worker: Some(worker_config), ..NodeOptions::default() }, seeds).await;
+        with_timeout("ready", harness.node.ready()).await;
+        harness
     }
 
-    /// A node that joins others through seeds.
+    /// Starts a node that joins through `seeds`.
     pub(crate) async fn join(name: &str, workers: Option<(TestModel, u16)>, router: bool, seeds: Vec<String>) -> Self {
-        let role =
-            |(model, count)| WorkerRole { model: Arc::new(model), engine: "test".to_owned(), count, duty: Role::Both };
-        Self::begin(name, NodeOptions { worker: workers.map(role), router, ..NodeOptions::default() }, seeds).await
+        let worker_config =
+            |(model, num_workers)| WorkerConfig { model: Arc::new(model), engine: "test".to_owned(), count: num_workers, role: WorkerRole::Both };
+        Self::with_options(name, NodeOptions { worker: workers.map(worker_config), router, ..NodeOptions::default() }, seeds).await
     }
 
-    pub(crate) async fn begin(name: &str, options: NodeOptions, seeds: Vec<String>) -> Self {
-        let options = NodeOptions { joins: !seeds.is_empty(), ..options };
+    pub(crate) async fn with_options(name: &str, options: NodeOptions, seeds: Vec<String>) -> Self {
+        let options = NodeOptions { expects_peers: !seeds.is_empty(), ..options };
         let dir = tempfile::tempdir().expect("a temporary folder");
         let config = ClusterConfig {
             name: NodeId::new(name).expect("name"),
@@ -341,33 +340,33 @@ impl Rig {
             http: None,
             labels: std::collections::BTreeMap::new(),
             software: "test".to_owned(),
-            timings: starling_cluster::config::Timings::default(),
+            timeouts: starling_cluster::config::LinkTimeouts::default(),
         };
         let mesh = Mesh::start(config).await.expect("a mesh");
         let node = Node::start(&mesh, options).await.expect("a node");
         Self { mesh, node, _dir: dir }
     }
 
-    /// Started, every worker serving and heard by the indexer.
-    pub(crate) async fn ready(name: &str, model: TestModel, count: u16) -> Self {
-        let rig = Self::start(name, model, count, true).await;
-        rig.heard(count).await;
-        rig
+    /// Starts a node with a router and waits until every worker is serving and indexed.
+    pub(crate) async fn start_ready(name: &str, model: TestModel, num_workers: u16) -> Self {
+        let harness = Self::start(name, model, num_workers, true).await;
+        harness.wait_for_workers(num_workers).await;
+        harness
     }
 
-    pub(crate) async fn heard(&self, count: u16) {
-        within("ready", self.node.ready()).await;
-        eventually("every worker heard", || self.node.heard() == usize::from(count)).await;
-        // Without it the first requests are decided by their client, and not counted.
+    pub(crate) async fn wait_for_workers(&self, num_workers: u16) {
+        with_timeout("ready", self.node.ready()).await;
+        eventually("all workers are synced", || self.node.num_synced_workers() == usize::from(num_workers)).await;
+        // Until the router is listed, clients route locally and hold no reservations.
         let routers = || self.mesh.snapshot().routable(InstanceKind::Router).count();
-        eventually("the router listed", || routers() > 0).await;
+        eventually("the router is listed", || routers() > 0).await;
     }
 
     pub(crate) async fn generate(&self, spec: GenerateSpec) -> Result<GenerateStream, GenerateError> {
-        self.generate_within(spec, Duration::from_secs(20)).await
+        self.generate_with_timeout(spec, Duration::from_secs(20)).await
     }
 
-    pub(crate) async fn generate_within(
+    pub(crate) async fn generate_with_timeout(
         &self,
         spec: GenerateSpec,
         time_left: Duration,
@@ -375,8 +374,8 @@ impl Rig {
         self.node.client().generate(self.call(spec, time_left)).await
     }
 
-    pub(crate) fn call(&self, spec: GenerateSpec, time_left: Duration) -> Call {
-        Call {
+    pub(crate) fn call(&self, spec: GenerateSpec, time_left: Duration) -> GenerateCall {
+        GenerateCall {
             request: RequestId(rand::random()),
             spec,
             time_left,
@@ -386,72 +385,72 @@ impl Rig {
             tenant: String::new(),
             priority: 0,
             weight: 1,
-            budget: 0,
+            tokens_per_minute: 0,
             session: None,
-            wishes: Default::default(),
-            slip: None,
+            constraints: Default::default(),
+            trace: None,
         }
     }
 
     /// Generates and reads to the end.
     pub(crate) async fn complete(&self, spec: GenerateSpec) -> Result<Vec<GenerateFrame>, GenerateError> {
-        all(self.generate(spec).await?).await
+        collect_frames(self.generate(spec).await?).await
     }
 
-    /// Nothing is held anywhere.
-    pub(crate) async fn at_rest(&self) {
+    /// Waits until no request is in flight, reserved or queued.
+    pub(crate) async fn wait_until_idle(&self) {
         eventually("nothing in flight and nothing reserved", || {
-            self.node.in_flight() == 0 && self.node.reservations() == 0 && self.node.waiting() == 0
+            self.node.in_flight() == 0 && self.node.num_reservations() == 0 && self.node.num_queued() == 0
         })
         .await;
     }
 
     pub(crate) fn restarts(&self, path: &str) -> u64 {
-        self.mesh.book().snapshot().iter().find(|row| row.path == path).map_or(0, |row| row.restarts)
+        self.mesh.actor_registry().snapshot().iter().find(|row| row.path == path).map_or(0, |row| row.restarts)
     }
 
-    pub(crate) async fn end(self) {
-        self.at_rest().await;
+    pub(crate) async fn shutdown(self) {
+        self.wait_until_idle().await;
         self.node.stop().await;
         self.mesh.leave().await;
     }
 }
 
-pub(crate) async fn all(stream: GenerateStream) -> Result<Vec<GenerateFrame>, GenerateError> {
-    within("a whole answer", stream.collect::<Vec<_>>()).await.into_iter().collect()
+pub(crate) async fn collect_frames(stream: GenerateStream) -> Result<Vec<GenerateFrame>, GenerateError> {
+    with_timeout("the complete output", stream.collect::<Vec<_>>()).await.into_iter().collect()
 }
 
-pub(crate) fn spec(prompt: Vec<TokenId>, tokens_max: u32) -> GenerateSpec {
+pub(crate) fn spec(prompt: Vec<TokenId>, max_tokens: u32) -> GenerateSpec {
     GenerateSpec {
         model: ModelId::new("test").expect("name"),
         prompt,
         choices: 1,
         sampling: SamplingParams::greedy(),
-        stop: StopParams { tokens_max, tokens_min: 0, token_ids: Vec::new(), ignore_eos: true },
+        stop: StopParams { max_tokens, min_tokens: 0, token_ids: Vec::new(), ignore_eos: true },
         logprobs: None,
         cache_salt: None,
         adapter: None,
-        so_far: Vec::new(),
-        guide: None,
+        partial_outputs: Vec::new(),
+        structured_output: None,
         version: None,
     }
 }
 
-/// A prompt of this many tokens that shares no block with one of another `kind`.
-pub(crate) fn prompt(kind: TokenId, len: u32) -> Vec<TokenId> {
-    (0..len).map(|at| (kind * 31 + at) % 4_000).collect()
+/// Returns a prompt of `len` tokens. Prompts with different seeds share no blocks.
+pub(crate) fn prompt(seed: TokenId, len: u32) -> Vec<TokenId> {
+    (0..len).map(|index| (seed * 31 + index) % 4_000).collect()
 }
 
-pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(Duration::from_secs(20), future).await {
         Ok(value) => value,
-        Err(_) => panic!("waited too long for: {what}"),
+        Err(_) => panic!("timed out waiting for: {description}"),
     }
 }
 
-pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    within(what, async {
-        while !holds() {
+pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    with_timeout(description, async {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     })

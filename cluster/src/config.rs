@@ -1,6 +1,6 @@
-//! What a node needs to know to take part in a cluster, checked once before anything starts.
+//! Cluster configuration of a node, validated at startup.
 
-pub use crate::transport::link::timeouts::Timings;
+pub use crate::transport::link::timeouts::LinkTimeouts;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,65 +9,66 @@ use starling_ids::NameError;
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use crate::limits::LABEL_MAX;
+use crate::limits::MAX_LABEL_BYTES;
 use crate::membership::SeedError;
 use crate::membership::Seeds;
 use crate::security::KeyRing;
 use crate::limits;
 
-/// Labels of one node.
-const LABELS_MAX: usize = 64;
+const MAX_LABELS: usize = 64;
 
-/// The configuration of one node.
+/// Cluster settings for one node.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// Its stable name.
+    /// Node name, stable across restarts.
     pub name: NodeId,
-    /// Where it listens: TCP for links and sessions, UDP for gossip, the same port.
+    /// Listen address. TCP (links and sessions) and UDP (gossip) share the port.
     pub bind: SocketAddr,
-    /// What others dial, when it differs from `bind`. Found by the route to the seeds when `bind` is a wildcard.
+    /// Address advertised to peers. If unset and `bind` is a wildcard, it is derived from the route
+    /// to the seeds.
     pub advertise: Option<SocketAddr>,
-    /// Nodes to join through: `host:port`, or `file:path` with one a line. Several, in any order of start, tried for ever;
-    /// of a name all addresses.
+    /// Seed nodes: `host:port`, or `file:path` with one seed per line. All resolved addresses are
+    /// retried indefinitely, so nodes can start in any order.
     pub seeds: Vec<String>,
-    /// Where the boot counter is kept.
+    /// Directory that stores the boot counter.
     pub data_dir: PathBuf,
-    /// The secrets that make it a member. When they came from a file, a roll is kept there.
+    /// Cluster keys. If they were loaded from a file, rotations are persisted to that file.
     pub keys: KeyRing,
-    /// `worker`, `router`, `gateway`.
+    /// Advertised roles: `worker`, `router` or `gateway`.
     pub roles: Vec<String>,
-    /// Where its gateway listens, if it has one.
+    /// HTTP address of the node's gateway, if any.
     pub http: Option<SocketAddr>,
-    /// Free labels of the node: `zone`, `rack`. Keys and values of at most [`LABEL_MAX`] bytes.
+    /// User-defined labels such as `zone` or `rack`. Keys and values are limited to
+    /// [`MAX_LABEL_BYTES`].
     pub labels: BTreeMap<String, String>,
-    /// Name and version of the software, for tables.
+    /// Software name and version, for display.
     pub software: String,
-    /// Waits and periods of links.
-    pub timings: Timings,
+    /// Link timeouts and keepalive interval.
+    pub timeouts: LinkTimeouts,
 }
 
 
 
-/// A setting that cannot work. The message names the field and says what would be right.
+/// Error returned for an invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{field}: {rule}")]
 pub struct ConfigError {
-    /// Which field.
+    /// Name of the invalid field.
     pub field: &'static str,
-    /// What would be right.
+    /// Description of the violated constraint.
     pub rule: String,
 }
 
 impl ConfigError {
-    pub(crate) fn seeds(error: SeedError) -> Self {
+    pub(crate) fn invalid_seeds(error: SeedError) -> Self {
         Self { field: "seeds", rule: error.to_string() }
     }
 }
 
 impl ClusterConfig {
-    /// A program named `name`: any free port of the address that routes to the first seed, its boot counter under
-    /// `.starling/NAME` in the working folder.
-    pub fn program(name: &str, keys: impl Into<KeyRing>) -> Result<Self, NameError> {
+    /// Returns defaults for an SDK application: an ephemeral port, and `.starling/NAME` as the data
+    /// directory.
+    pub fn application(name: &str, keys: impl Into<KeyRing>) -> Result<Self, NameError> {
         Ok(Self {
             name: NodeId::new(name)?,
             bind: SocketAddr::from(([0, 0, 0, 0], 0)),
@@ -79,46 +80,46 @@ impl ClusterConfig {
             http: None,
             labels: BTreeMap::new(),
             software: "program".to_owned(),
-            timings: Timings::default(),
+            timeouts: LinkTimeouts::default(),
         })
     }
 
-    /// One more `host:port` to join through.
+    /// Adds a `host:port` seed.
     #[must_use]
     pub fn seed(mut self, address: impl Into<String>) -> Self {
         self.seeds.push(address.into());
         self
     }
 
-    /// Where it listens; port 0 takes any free one.
+    /// Sets the listen address. Port 0 selects an ephemeral port.
     #[must_use]
     pub fn bind(mut self, address: SocketAddr) -> Self {
         self.bind = address;
         self
     }
 
-    /// Where its boot counter is kept.
+    /// Sets the directory that stores the boot counter.
     #[must_use]
-    pub fn data_dir(mut self, folder: impl Into<PathBuf>) -> Self {
-        self.data_dir = folder.into();
+    pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
+        self.data_dir = path.into();
         self
     }
 
-    /// Checks everything that can be checked without the network.
+    /// Validates the settings without network access.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let refuse = |field, rule: &str| Err(ConfigError { field, rule: rule.to_owned() });
+        let invalid = |field, rule: &str| Err(ConfigError { field, rule: rule.to_owned() });
         if self.advertise.is_some_and(|address| address.ip().is_unspecified()) {
-            return refuse("advertise", "0.0.0.0 and [::] cannot be dialled; give an address of this machine");
+            return invalid("advertise", "0.0.0.0 and [::] cannot be dialed; specify an address of this machine");
         }
-        Seeds::new(&self.seeds).map_err(ConfigError::seeds)?;
-        let long =
-            |(key, value): (&String, &String)| key.is_empty() || key.len() > LABEL_MAX || value.len() > LABEL_MAX;
-        if self.labels.len() > LABELS_MAX || self.labels.iter().any(long) {
-            let rule = format!("at most {LABELS_MAX} labels, each KEY=VALUE of at most {LABEL_MAX} bytes a side");
-            return refuse("labels", &rule);
+        Seeds::new(&self.seeds).map_err(ConfigError::invalid_seeds)?;
+        let is_invalid_label =
+            |(key, value): (&String, &String)| key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES;
+        if self.labels.len() > MAX_LABELS || self.labels.iter().any(is_invalid_label) {
+            let rule = format!("at most {MAX_LABELS} labels are allowed, with keys and values of at most {MAX_LABEL_BYTES} bytes");
+            return invalid("labels", &rule);
         }
-        if self.timings.ping_every.is_zero() || self.timings.silence_max < self.timings.ping_every * 2 {
-            return refuse("timings", "silence_max must be at least twice ping_every, and that above zero");
+        if self.timeouts.ping_interval.is_zero() || self.timeouts.keepalive_timeout < self.timeouts.ping_interval * 2 {
+            return invalid("timeouts", "ping_interval must be positive and at most half of keepalive_timeout");
         }
         limits::check().map_err(|rule| ConfigError { field: "limits", rule })
     }
@@ -142,17 +143,17 @@ mod tests {
             http: None,
             labels: BTreeMap::new(),
             software: "test".into(),
-            timings: Timings::default(),
+            timeouts: LinkTimeouts::default(),
         }
     }
 
     #[test]
-    fn a_usable_configuration_passes() {
+    fn valid_config_is_accepted() {
         assert_eq!(config().validate(), Ok(()));
     }
 
     #[test]
-    fn mem_13_a_wildcard_address_is_never_advertised() {
+    fn wildcard_advertise_address_is_rejected() {
         let bind: SocketAddr = "0.0.0.0:7000".parse().unwrap();
         assert_eq!(ClusterConfig { advertise: Some(bind), ..config() }.validate().unwrap_err().field, "advertise");
         let advertise = Some("10.0.0.1:7000".parse().unwrap());
@@ -160,12 +161,12 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_names_its_field() {
+    fn errors_name_the_invalid_field() {
         let seeds = vec!["nowhere".to_owned()];
         assert_eq!(ClusterConfig { seeds, ..config() }.validate().unwrap_err().field, "seeds");
         let labels = [(String::new(), "x".to_owned())].into();
         assert_eq!(ClusterConfig { labels, ..config() }.validate().unwrap_err().field, "labels");
-        let timings = Timings { silence_max: Duration::from_secs(1), ..Timings::default() };
-        assert_eq!(ClusterConfig { timings, ..config() }.validate().unwrap_err().field, "timings");
+        let timeouts = LinkTimeouts { keepalive_timeout: Duration::from_secs(1), ..LinkTimeouts::default() };
+        assert_eq!(ClusterConfig { timeouts, ..config() }.validate().unwrap_err().field, "timeouts");
     }
 }

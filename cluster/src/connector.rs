@@ -6,14 +6,14 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use starling_metrics::Metric;
 use crate::discovery::DirectoryHandle;
-use crate::supervision::Tasks;
+use crate::supervision::TaskSpawner;
 use crate::transport::link::LinkLayer;
 use crate::transport::stream::Context;
 use crate::transport::stream::Endpoints;
-use crate::transport::stream::Opened;
+use crate::transport::stream::OpenedStream;
 use crate::transport::stream::StreamError;
 use crate::transport::stream::local;
-use crate::transport::wire::OpenHead;
+use crate::transport::wire::OpenHeader;
 use crate::limits;
 
 /// Resolves a stream's target through discovery and rejects stale incarnations.
@@ -21,7 +21,7 @@ pub(crate) struct Connector {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) endpoints: Endpoints,
-    pub(crate) handlers: Tasks,
+    pub(crate) handlers: TaskSpawner,
     pub(crate) links: LinkLayer,
     pub(crate) directory: DirectoryHandle,
 }
@@ -40,10 +40,10 @@ impl Connector {
         endpoint: &EndpointName,
         context: Context,
         body: Bytes,
-    ) -> Result<Opened, StreamError> {
+    ) -> Result<OpenedStream, StreamError> {
         let opened = self.try_open(node, incarnation, endpoint, context, body).await;
         if let Err(error) = &opened {
-            error.count();
+            error.record_metric();
         }
         opened
     }
@@ -54,27 +54,27 @@ impl Connector {
         endpoint: &EndpointName,
         context: Context,
         body: Bytes,
-    ) -> Result<Opened, StreamError> {
-        if body.len() > limits::FRAME_PAYLOAD_MAX {
-            return Err(StreamError::TooLarge { len: body.len(), limit: limits::FRAME_PAYLOAD_MAX });
+    ) -> Result<OpenedStream, StreamError> {
+        if body.len() > limits::MAX_FRAME_PAYLOAD {
+            return Err(StreamError::TooLarge { len: body.len(), limit: limits::MAX_FRAME_PAYLOAD });
         }
         let local = *node == self.node;
         let current = if local { Some(self.incarnation) } else { self.known_incarnation(node) };
         match current {
             Some(current) if incarnation < current || (local && incarnation != current) => {
-                metrics::counter!(Metric::StaleRefused.name(), "kind" => "stream").increment(1);
-                Err(StreamError::Stale { node: node.clone(), wanted: incarnation, current })
+                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "stream").increment(1);
+                Err(StreamError::Stale { node: node.clone(), requested: incarnation, current })
             }
             Some(_) if local => local::open(&self.endpoints, &self.handlers, node, endpoint, context, body).await,
             Some(_) => {
-                self.links.open(node, incarnation, OpenHead { endpoint: endpoint.clone(), context }, body).await
+                self.links.open(node, incarnation, OpenHeader { endpoint: endpoint.clone(), context }, body).await
             }
-            None => Err(self.not_a_member(node)),
+            None => Err(self.non_member_error(node)),
         }
     }
 
-    /// Down lately, or never heard of.
-    pub(crate) fn not_a_member(&self, node: &NodeId) -> StreamError {
+    /// Distinguishes a node recently declared down from an unknown node.
+    pub(crate) fn non_member_error(&self, node: &NodeId) -> StreamError {
         let node = node.clone();
         match self.directory.down_for(&node) {
             Some(since) => StreamError::Down { node, since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX) },

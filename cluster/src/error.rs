@@ -1,7 +1,4 @@
-//! Why a stream was refused or stopped, typed by who must act, and the one table of what may be tried next.
-//!
-//! Called by everybody who opens or answers streams. Pure. Two layers stay apart: what the directory knew before
-//! anything was sent, and what a request met on its way ([`Layer`]).
+//! RPC and stream errors and their retry classification.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -10,58 +7,58 @@ use starling_ids::NodeId;
 use starling_metrics::Metric;
 use thiserror::Error;
 
-/// Whose fault it is and what may be tried. Mapped to HTTP in one table of the gateway.
+/// Category of an [`RpcError`]. Determines retry behavior and the gateway's HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum FaultKind {
-    /// The request is wrong; trying again gives the same.
+pub enum RpcErrorKind {
+    /// The request is invalid and must not be retried.
     Invalid,
-    /// The endpoint, model or thing named does not exist there.
+    /// The endpoint, model or resource does not exist on the target.
     NotFound,
-    /// No room now; another worker or a later try may do.
+    /// The target is at capacity. Retry later or on another worker.
     Overloaded,
-    /// The node is going away; another may do.
+    /// The target is shutting down. Retry on another node.
     Draining,
-    /// Addressed to an earlier life of the node or worker.
+    /// The request targeted an earlier incarnation of the node or worker.
     StaleIncarnation,
-    /// The time allowed is over.
+    /// The request's deadline expired.
     DeadlineExceeded,
-    /// The actor that should answer is being restarted.
+    /// The target is temporarily unavailable, for example during an actor restart.
     Unavailable,
-    /// The other side broke; its log says more.
+    /// The target failed internally. Its log has the details.
     Internal,
 }
 
-/// What to do after a failure. Says nothing about whether the request was acted on: see
-/// [`StreamError::may_have_acted`].
+/// Recommended action after a failure. Check [`StreamError::may_have_executed`] before retrying a
+/// non-idempotent request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Advice {
-    /// Another instance may do, now.
+pub enum RetryAdvice {
+    /// Retry immediately on another instance.
     RetryElsewhere,
-    /// The same may do after this many milliseconds.
+    /// Retry the same instance after this many milliseconds.
     RetryAfter(u64),
-    /// The same node lives and may do at once; look into the directory again for its present incarnation.
+    /// Look up the node's current incarnation and retry immediately.
     RetrySame,
-    /// The same request gives the same, or nobody waits for it any more.
+    /// Do not retry: the failure is permanent or the caller is no longer waiting.
     GiveUp,
 }
 
-/// Which layer a failure belongs to.
+/// Layer at which a failure was detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Layer {
-    /// Known from membership and directory before anything was sent.
+pub enum ErrorLayer {
+    /// Service discovery, before the request was sent.
     Directory,
-    /// Met by a request on its way.
+    /// The transport or the remote handler.
     Request,
 }
 
-impl FaultKind {
-    /// Whether another worker may succeed where this one refused.
+impl RpcErrorKind {
+    /// Returns whether the request may succeed on another worker.
     #[must_use]
-    pub const fn elsewhere(self) -> bool {
+    pub const fn is_retryable_elsewhere(self) -> bool {
         matches!(self, Self::Overloaded | Self::Draining | Self::StaleIncarnation | Self::Unavailable | Self::Internal)
     }
 
-    /// A fixed word for labels and logs.
+    /// Returns a stable name for metric labels and logs.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -77,46 +74,46 @@ impl FaultKind {
     }
 }
 
-/// A refusal or a failure, as it crosses the wire.
+/// A serializable error returned by a handler.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[error("{}: {message}", kind.label())]
-pub struct Fault {
-    /// Whose fault, what may be tried.
-    pub kind: FaultKind,
-    /// One sentence for a person: what was wrong, what would be right.
+pub struct RpcError {
+    /// Error category.
+    pub kind: RpcErrorKind,
+    /// Human-readable description.
     pub message: String,
-    /// The field of the request, for [`FaultKind::Invalid`].
+    /// The offending request field, for [`RpcErrorKind::Invalid`].
     pub param: Option<String>,
-    /// When to try again, milliseconds.
+    /// Suggested retry delay.
     pub retry_after_ms: Option<u64>,
 }
 
-impl Fault {
-    /// A fault without field and retry time.
+impl RpcError {
+    /// Creates an error without `param` or a retry delay.
     #[must_use]
-    pub fn new(kind: FaultKind, message: impl Into<String>) -> Self {
+    pub fn new(kind: RpcErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), param: None, retry_after_ms: None }
     }
 
-    /// What may be tried after a refusal with this fault. Another instance comes first; where there is none,
-    /// `retry_after_ms` says when the same one may do.
+    /// Returns the recommended retry action. Failover is preferred; if no other instance exists,
+    /// `retry_after_ms` gives the delay for retrying the same one.
     #[must_use]
-    pub const fn advice(&self) -> Advice {
+    pub const fn retry_advice(&self) -> RetryAdvice {
         match (self.kind, self.retry_after_ms) {
-            (FaultKind::Invalid | FaultKind::DeadlineExceeded, _) | (FaultKind::NotFound, None) => Advice::GiveUp,
-            (FaultKind::NotFound, Some(ms)) => Advice::RetryAfter(ms),
+            (RpcErrorKind::Invalid | RpcErrorKind::DeadlineExceeded, _) | (RpcErrorKind::NotFound, None) => RetryAdvice::GiveUp,
+            (RpcErrorKind::NotFound, Some(ms)) => RetryAdvice::RetryAfter(ms),
             (
-                FaultKind::Overloaded
-                | FaultKind::Draining
-                | FaultKind::StaleIncarnation
-                | FaultKind::Unavailable
-                | FaultKind::Internal,
+                RpcErrorKind::Overloaded
+                | RpcErrorKind::Draining
+                | RpcErrorKind::StaleIncarnation
+                | RpcErrorKind::Unavailable
+                | RpcErrorKind::Internal,
                 _,
-            ) => Advice::RetryElsewhere,
+            ) => RetryAdvice::RetryElsewhere,
         }
     }
 
-    /// The same, to be tried again after this many milliseconds.
+    /// Sets the suggested retry delay.
     #[must_use]
     pub fn retry_after_ms(mut self, ms: u64) -> Self {
         self.retry_after_ms = Some(ms);
@@ -124,98 +121,98 @@ impl Fault {
     }
 }
 
-/// How a stream failed on this side.
+/// Error from opening, reading or writing a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum StreamError {
-    /// The directory knows no such node.
+    /// The node is not in the service directory.
     #[error("node {0} is not a member")]
     UnknownNode(NodeId),
-    /// Gossip has declared the node down, not long ago; it may come back in another incarnation.
+    /// The node was recently declared down. It may rejoin with a new incarnation.
     #[error("node {node} has been down for {since_ms} ms")]
     Down {
-        /// The node.
+        /// Target node.
         node: NodeId,
-        /// How long ago this node heard of it, milliseconds.
+        /// Time since the local node learned of the failure.
         since_ms: u64,
     },
-    /// The node lives in another incarnation than the one addressed.
-    #[error("node {node} is in incarnation {current}, the stream was for {wanted}")]
+    /// The node is not running the requested incarnation.
+    #[error("node {node} is in incarnation {current}, but the stream targeted {requested}")]
     Stale {
-        /// The node.
+        /// Target node.
         node: NodeId,
-        /// Addressed.
-        wanted: Incarnation,
-        /// Known here.
+        /// Incarnation that the stream targeted.
+        requested: Incarnation,
+        /// Latest known incarnation.
         current: Incarnation,
     },
-    /// No link could be made.
+    /// A link to the node could not be established.
     #[error("no link to {node}: {reason}")]
     Connect {
-        /// The node.
+        /// Target node.
         node: NodeId,
-        /// What failed.
+        /// Description of the connection failure.
         reason: String,
     },
-    /// Refused before any data.
+    /// The stream was rejected before any data was sent.
     #[error("rejected: {0}")]
-    Rejected(Fault),
-    /// Ended by the other side with a failure, after it was accepted.
+    Rejected(RpcError),
+    /// The stream was accepted and later ended with an error.
     #[error("failed: {0}")]
-    Failed(Fault),
-    /// The link broke or the other side vanished: no end was seen.
+    Failed(RpcError),
+    /// The link or the sender was lost before the end frame arrived.
     #[error("stream broken: {0}")]
     Broken(String),
-    /// No frame for longer than the inactivity limit.
+    /// The inactivity timeout, in milliseconds, expired.
     #[error("no frame for {0} ms")]
     Inactive(u64),
-    /// The context's time is over.
+    /// The request's deadline expired.
     #[error("deadline exceeded")]
     Deadline,
-    /// Cancelled by this side or the other.
+    /// Either side canceled the stream.
     #[error("cancelled")]
     Cancelled,
-    /// A frame larger than the limit; nothing was sent.
+    /// The frame exceeded the size limit and was not sent.
     #[error("frame of {len} bytes is over the limit of {limit}")]
     TooLarge {
-        /// Its length.
+        /// Payload size in bytes.
         len: usize,
-        /// The bound.
+        /// Maximum payload size in bytes.
         limit: usize,
     },
 }
 
-/// While gossip brings news that another node has already.
-const NEWS_WAIT_MS: u64 = 200;
+/// Retry delay that lets a membership update propagate.
+const GOSSIP_DELAY_MS: u64 = 200;
 
 impl StreamError {
-    /// What may be tried next. The whole table:
+    /// Returns the recommended retry action.
     ///
-    /// | failure | advice | acted on |
+    /// | error | action | executed |
     /// |---|---|---|
-    /// | unknown node, down | elsewhere | no |
-    /// | stale, the node is in a later life | same node, anew | no |
-    /// | stale, this node's directory is ahead | after 200 ms | no |
-    /// | no link | elsewhere | no |
-    /// | rejected | as its fault says ([`Fault::advice`]) | no |
-    /// | failed after it was accepted | as its fault says | maybe |
-    /// | broken, inactive | elsewhere | maybe |
-    /// | deadline, cancelled | give up | maybe |
+    /// | unknown node, down, connect | retry elsewhere | no |
+    /// | stale, requested incarnation is older | retry the same node | no |
+    /// | stale, requested incarnation is newer | retry after 200 ms | no |
+    /// | rejected | see [`RpcError::retry_advice`] | no |
+    /// | failed | see [`RpcError::retry_advice`] | maybe |
+    /// | broken, inactive | retry elsewhere | maybe |
+    /// | deadline, canceled | give up | maybe |
     /// | frame too large | give up | no |
     #[must_use]
-    pub const fn advice(&self) -> Advice {
+    pub const fn retry_advice(&self) -> RetryAdvice {
         match self {
-            Self::UnknownNode(_) | Self::Down { .. } | Self::Connect { .. } => Advice::RetryElsewhere,
-            Self::Stale { wanted, current, .. } if wanted.0 < current.0 => Advice::RetrySame,
-            Self::Stale { .. } => Advice::RetryAfter(NEWS_WAIT_MS),
-            Self::Rejected(fault) | Self::Failed(fault) => fault.advice(),
-            Self::Broken(_) | Self::Inactive(_) => Advice::RetryElsewhere,
-            Self::Deadline | Self::Cancelled | Self::TooLarge { .. } => Advice::GiveUp,
+            Self::UnknownNode(_) | Self::Down { .. } | Self::Connect { .. } => RetryAdvice::RetryElsewhere,
+            Self::Stale { requested, current, .. } if requested.0 < current.0 => RetryAdvice::RetrySame,
+            Self::Stale { .. } => RetryAdvice::RetryAfter(GOSSIP_DELAY_MS),
+            Self::Rejected(error) | Self::Failed(error) => error.retry_advice(),
+            Self::Broken(_) | Self::Inactive(_) => RetryAdvice::RetryElsewhere,
+            Self::Deadline | Self::Cancelled | Self::TooLarge { .. } => RetryAdvice::GiveUp,
         }
     }
 
-    /// Whether the other side may have acted on the request: then only one that may be done twice is worth a retry.
+    /// Returns whether the peer may have executed the request. If so, only idempotent requests are
+    /// safe to retry.
     #[must_use]
-    pub const fn may_have_acted(&self) -> bool {
+    pub const fn may_have_executed(&self) -> bool {
         match self {
             Self::UnknownNode(_) | Self::Down { .. } | Self::Stale { .. } | Self::Connect { .. } => false,
             Self::Rejected(_) | Self::TooLarge { .. } => false,
@@ -223,16 +220,16 @@ impl StreamError {
         }
     }
 
-    /// Whether the directory or the request failed.
+    /// Returns the layer that detected the failure.
     #[must_use]
-    pub const fn layer(&self) -> Layer {
+    pub const fn layer(&self) -> ErrorLayer {
         match self {
-            Self::UnknownNode(_) | Self::Down { .. } | Self::Stale { .. } => Layer::Directory,
-            _ => Layer::Request,
+            Self::UnknownNode(_) | Self::Down { .. } | Self::Stale { .. } => ErrorLayer::Directory,
+            _ => ErrorLayer::Request,
         }
     }
 
-    /// A fixed word for labels and logs.
+    /// Returns a stable name for metric labels and logs.
     #[must_use]
     pub const fn label(&self) -> &'static str {
         match self {
@@ -250,11 +247,11 @@ impl StreamError {
         }
     }
 
-    /// Counts it under its layer.
-    pub(crate) fn count(&self) {
+    /// Increments the error counter of this error's layer.
+    pub(crate) fn record_metric(&self) {
         let metric = match self.layer() {
-            Layer::Directory => Metric::DirectoryFaults,
-            Layer::Request => Metric::RequestFaults,
+            ErrorLayer::Directory => Metric::DiscoveryErrors,
+            ErrorLayer::Request => Metric::StreamErrors,
         };
         metrics::counter!(metric.name(), "kind" => self.label()).increment(1);
     }
@@ -264,42 +261,42 @@ impl StreamError {
 mod tests {
     use super::*;
 
-    fn stale(wanted: u64, current: u64) -> StreamError {
+    fn stale(requested: u64, current: u64) -> StreamError {
         let node = NodeId::new("w").expect("name");
-        StreamError::Stale { node, wanted: Incarnation(wanted), current: Incarnation(current) }
+        StreamError::Stale { node, requested: Incarnation(requested), current: Incarnation(current) }
     }
 
     #[test]
-    fn every_failure_has_advice_and_a_layer() {
+    fn stream_errors_are_classified() {
         let node = NodeId::new("w").expect("name");
-        let full = Fault::new(FaultKind::Overloaded, "full").retry_after_ms(9);
+        let full = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(9);
         let table = [
-            (StreamError::UnknownNode(node.clone()), Layer::Directory, Advice::RetryElsewhere, false),
-            (StreamError::Down { node: node.clone(), since_ms: 5 }, Layer::Directory, Advice::RetryElsewhere, false),
-            (stale(1, 2), Layer::Directory, Advice::RetrySame, false),
-            (stale(2, 1), Layer::Directory, Advice::RetryAfter(NEWS_WAIT_MS), false),
-            (StreamError::Connect { node, reason: "no".into() }, Layer::Request, Advice::RetryElsewhere, false),
-            (StreamError::Rejected(full.clone()), Layer::Request, Advice::RetryElsewhere, false),
-            (StreamError::Failed(full), Layer::Request, Advice::RetryElsewhere, true),
-            (StreamError::Broken("cut".into()), Layer::Request, Advice::RetryElsewhere, true),
-            (StreamError::Inactive(9), Layer::Request, Advice::RetryElsewhere, true),
-            (StreamError::Deadline, Layer::Request, Advice::GiveUp, true),
-            (StreamError::Cancelled, Layer::Request, Advice::GiveUp, true),
-            (StreamError::TooLarge { len: 2, limit: 1 }, Layer::Request, Advice::GiveUp, false),
+            (StreamError::UnknownNode(node.clone()), ErrorLayer::Directory, RetryAdvice::RetryElsewhere, false),
+            (StreamError::Down { node: node.clone(), since_ms: 5 }, ErrorLayer::Directory, RetryAdvice::RetryElsewhere, false),
+            (stale(1, 2), ErrorLayer::Directory, RetryAdvice::RetrySame, false),
+            (stale(2, 1), ErrorLayer::Directory, RetryAdvice::RetryAfter(GOSSIP_DELAY_MS), false),
+            (StreamError::Connect { node, reason: "no".into() }, ErrorLayer::Request, RetryAdvice::RetryElsewhere, false),
+            (StreamError::Rejected(full.clone()), ErrorLayer::Request, RetryAdvice::RetryElsewhere, false),
+            (StreamError::Failed(full), ErrorLayer::Request, RetryAdvice::RetryElsewhere, true),
+            (StreamError::Broken("cut".into()), ErrorLayer::Request, RetryAdvice::RetryElsewhere, true),
+            (StreamError::Inactive(9), ErrorLayer::Request, RetryAdvice::RetryElsewhere, true),
+            (StreamError::Deadline, ErrorLayer::Request, RetryAdvice::GiveUp, true),
+            (StreamError::Cancelled, ErrorLayer::Request, RetryAdvice::GiveUp, true),
+            (StreamError::TooLarge { len: 2, limit: 1 }, ErrorLayer::Request, RetryAdvice::GiveUp, false),
         ];
-        for (error, layer, advice, acted) in table {
-            assert_eq!((error.layer(), error.advice(), error.may_have_acted()), (layer, advice, acted), "{error}");
+        for (error, layer, advice, executed) in table {
+            assert_eq!((error.layer(), error.retry_advice(), error.may_have_executed()), (layer, advice, executed), "{error}");
         }
     }
 
     #[test]
-    fn a_refusal_that_nobody_else_can_mend_is_given_up() {
-        let advice = |kind| Fault::new(kind, "").advice();
-        for kind in [FaultKind::Invalid, FaultKind::NotFound, FaultKind::DeadlineExceeded] {
-            assert_eq!(advice(kind), Advice::GiveUp);
-            assert!(!kind.elsewhere());
+    fn permanent_errors_are_not_retried() {
+        let advice = |kind| RpcError::new(kind, "").retry_advice();
+        for kind in [RpcErrorKind::Invalid, RpcErrorKind::NotFound, RpcErrorKind::DeadlineExceeded] {
+            assert_eq!(advice(kind), RetryAdvice::GiveUp);
+            assert!(!kind.is_retryable_elsewhere());
         }
-        assert_eq!(advice(FaultKind::Draining), Advice::RetryElsewhere);
-        assert_eq!(Fault::new(FaultKind::NotFound, "").retry_after_ms(3).advice(), Advice::RetryAfter(3));
+        assert_eq!(advice(RpcErrorKind::Draining), RetryAdvice::RetryElsewhere);
+        assert_eq!(RpcError::new(RpcErrorKind::NotFound, "").retry_after_ms(3).retry_advice(), RetryAdvice::RetryAfter(3));
     }
 }

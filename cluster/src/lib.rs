@@ -1,10 +1,13 @@
-//! Who is in the cluster, and how bytes travel between its nodes.
+//! Cluster runtime: membership, service discovery, transport and actor supervision.
 //!
-//! Three planes meet here and never mix: gossip says who is a member ([`membership`]), the directory says
-//! what each member offers ([`discovery`]), links carry streams of bytes ([`link`], [`stream`]). Sessions
-//! ([`session`]) are actor messages for control; [`keys`] rolls the secrets that keep strangers out ([`security`]). [`mesh::Mesh`] is the handle that the rest of the product
-//! and other people's programs hold; `starling-sdk` is the typed way to use it. No type here knows what a model, a
-//! prompt or a KV block is.
+//! - [`membership`] tracks live nodes through gossip.
+//! - [`discovery`] replicates the services that each node offers.
+//! - [`transport`] multiplexes request streams over TLS links.
+//! - [`control`] carries control-plane RPCs over actor sessions.
+//! - [`security`] authenticates nodes, and [`key_rotation`] rotates the cluster key.
+//!
+//! [`mesh::Mesh`] is the entry point, and `starling-sdk` adds a typed API on top. This crate
+//! contains no inference-specific code.
 #![forbid(unsafe_code)]
 
 pub mod limits;

@@ -1,97 +1,97 @@
-//! The one table of limits. Everything that bounds bytes, frames, streams or waits on the wire reads it.
+//! Transport size limits and timeouts.
 //!
-//! Sizes are bytes. [`check`] states how the rows depend on each other; a node refuses to start when they
-//! contradict each other, and the first test of this file does the same.
+//! Sizes are in bytes. [`check`] verifies at startup that the limits are mutually consistent.
 
 use std::time::Duration;
 
-/// Payload of one frame: a data frame, or the body of an open or accept. A gateway's body limit stays below.
-pub const FRAME_PAYLOAD_MAX: usize = 8 << 20;
-/// MessagePack header of one frame (context, fault, hello).
-pub const FRAME_HEADER_MAX: usize = 64 << 10;
-/// Everything after the length word of one frame.
-pub const FRAME_MAX: usize = FRAME_PAYLOAD_MAX + FRAME_HEADER_MAX + 16;
-/// Payloads up to this size are copied out of the read buffer, so that a small frame never keeps a large
-/// buffer alive; larger ones are slices of it.
-pub const COPY_BELOW: usize = 4 << 10;
-/// Frames that may be under way in one direction of a stream before its reader must have taken one.
+/// Maximum payload of a data, open or accept frame. The gateway's body limit must be lower.
+pub const MAX_FRAME_PAYLOAD: usize = 8 << 20;
+/// Maximum size of a frame's MessagePack header.
+pub const MAX_FRAME_HEADER: usize = 64 << 10;
+/// Maximum frame size, excluding the length prefix.
+pub const MAX_FRAME_BYTES: usize = MAX_FRAME_PAYLOAD + MAX_FRAME_HEADER + 16;
+/// Payloads up to this size are copied so that they do not pin the read buffer. Larger payloads are
+/// zero-copy slices.
+pub const COPY_THRESHOLD: usize = 4 << 10;
+/// Flow-control window per stream direction, in frames.
 pub const STREAM_WINDOW_FRAMES: usize = 64;
-/// Bytes that may be under way in one direction of a stream. A frame takes at least a 64th of it and at most three
-/// quarters, so that one larger frame may pass when at most a quarter lies unread; readers give back in quarters.
+/// Flow-control window per stream direction, in bytes. A frame costs between 1/64 and 3/4 of the
+/// window, and receivers return credits in quarters.
 pub const STREAM_WINDOW_BYTES: usize = 1 << 20;
-/// Open streams on one link, both directions.
-pub const STREAMS_PER_LINK_MAX: usize = 16_384;
-/// Handlers running on one node.
-pub const HANDLERS_MAX: usize = 65_536;
-/// Payload bytes that wait for the writer of one link; senders wait for room.
+/// Maximum open streams per link, inbound and outbound combined.
+pub const MAX_STREAMS_PER_LINK: usize = 16_384;
+/// Maximum concurrent stream handlers per node.
+pub const MAX_HANDLERS: usize = 65_536;
+/// Payload capacity of a link's write queue. A full queue applies backpressure to senders.
 pub const LINK_QUEUE_BYTES: usize = 16 << 20;
-/// Bytes of answers and other control frames that wait for the writer of one link. A reply that does not fit is
-/// answered as overloaded; a peer that makes anything else not fit is cut off.
+/// Capacity of a link's control frame queue. An accept that does not fit becomes an overload
+/// rejection. If smaller control frames overflow the queue too, the link closes.
 pub const LINK_CONTROL_BYTES: usize = 32 << 20;
-/// Payload bytes that lie unread in all streams of one link. Beyond it the stream that holds the most is cut.
+/// Maximum unread payload per link. When it is reached, the streams with the largest backlog are
+/// aborted.
 pub const LINK_UNREAD_BYTES: usize = 128 << 20;
-/// What one stream costs a link besides its payloads, and what one connection costs besides its streams, at most.
+/// Upper bound on memory per stream, excluding payloads.
 pub const STREAM_OVERHEAD: usize = 2 << 10;
-/// Buffers of one connection: a partly received frame, the read buffers, two write buffers, and those of TLS.
-pub const LINK_OVERHEAD: usize = FRAME_MAX + 2 * READ_BUFFER + 4 * WRITE_COALESCE + (256 << 10);
-/// All that one link holds at most, whatever its peer and its readers do: 224 MiB.
-pub const LINK_BYTES_MAX: usize = 224 << 20;
-/// The writer puts together what waits up to this size in one write.
-pub const WRITE_COALESCE: usize = 64 << 10;
+/// Buffer memory per link: one partial frame plus the read, write and TLS buffers.
+pub const LINK_OVERHEAD: usize = MAX_FRAME_BYTES + 2 * READ_BUFFER_BYTES + 4 * WRITE_BATCH_BYTES + (256 << 10);
+/// Upper bound on total memory per link, regardless of peer or receiver behavior.
+pub const MAX_LINK_BYTES: usize = 224 << 20;
+/// Target size of a coalesced write.
+pub const WRITE_BATCH_BYTES: usize = 64 << 10;
 /// Capacity of a connection's read buffer.
-pub const READ_BUFFER: usize = 256 << 10;
-/// Connections that are in their TLS handshake or hello at one time.
-pub const HANDSHAKES_MAX: usize = 128;
-/// Longest TLS handshake, and longest wait for a hello.
-pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
-/// A handshake younger than this never makes way for a newer connection.
+pub const READ_BUFFER_BYTES: usize = 256 << 10;
+/// Maximum concurrent inbound handshakes.
+pub const MAX_HANDSHAKES: usize = 128;
+/// Timeout for the TLS handshake and, separately, for the hello exchange.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum age at which a pending handshake can be evicted for a new connection.
 pub const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
-/// Longest TCP connect: time for several attempts, each with lost SYNs. A dial to a node that is declared down meanwhile ends
-/// at once.
-pub const DIAL_TIME_MAX: Duration = Duration::from_secs(10);
-/// How long unacknowledged data may stay unacknowledged before the kernel breaks a connection.
+/// TCP connect timeout, long enough for several attempts with lost SYNs. A dial aborts early if the
+/// node is declared down.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that data may stay unacknowledged before the kernel closes the connection.
 pub const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long streams may go on over a link whose key was removed from the cluster.
+/// Time allowed for a link's streams to finish after its key is removed from the cluster.
 pub const KEY_REMOVED_GRACE: Duration = Duration::from_secs(60);
-/// Longest gap between frames on the side that opened a request stream, unless set otherwise.
-pub const STREAM_INACTIVITY: Duration = Duration::from_secs(30);
+/// Default inactivity timeout on the client side of a request stream.
+pub const STREAM_INACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks that the table does not contradict itself.
+/// Verifies that the limits are consistent, returning the first violated constraint otherwise.
 pub fn check() -> Result<(), String> {
     let rules = [
-        (FRAME_PAYLOAD_MAX < FRAME_MAX, "a frame must hold its largest payload"),
-        (FRAME_MAX <= u32::MAX as usize, "a frame's length must fit its length word"),
-        (FRAME_PAYLOAD_MAX <= LINK_QUEUE_BYTES, "the largest payload must fit the writer's queue"),
-        (COPY_BELOW < WRITE_COALESCE, "copied payloads must fit one coalesced write"),
-        (WRITE_COALESCE <= READ_BUFFER, "one coalesced write should fit one read"),
-        (STREAM_WINDOW_FRAMES >= 4, "credits come back in quarters of a window"),
+        (MAX_FRAME_PAYLOAD < MAX_FRAME_BYTES, "a frame must hold its largest payload"),
+        (MAX_FRAME_BYTES <= u32::MAX as usize, "the frame length must fit the length prefix"),
+        (MAX_FRAME_PAYLOAD <= LINK_QUEUE_BYTES, "the largest payload must fit the writer's queue"),
+        (COPY_THRESHOLD < WRITE_BATCH_BYTES, "copied payloads must fit one coalesced write"),
+        (WRITE_BATCH_BYTES <= READ_BUFFER_BYTES, "one coalesced write should fit one read"),
+        (STREAM_WINDOW_FRAMES >= 4, "credits are returned in quarters of a window"),
         (STREAM_WINDOW_BYTES.is_multiple_of(4 * STREAM_WINDOW_FRAMES), "a window must divide into its frames"),
         (STREAM_WINDOW_BYTES <= u32::MAX as usize, "a window must fit its field in the hello"),
-        (FRAME_MAX <= LINK_CONTROL_BYTES / 2, "the largest reply must fit the control queue"),
-        (2 * FRAME_PAYLOAD_MAX + STREAM_WINDOW_BYTES <= LINK_UNREAD_BYTES, "a few full streams must fit a link"),
+        (MAX_FRAME_BYTES <= LINK_CONTROL_BYTES / 2, "the largest reply must fit the control queue"),
+        (2 * MAX_FRAME_PAYLOAD + STREAM_WINDOW_BYTES <= LINK_UNREAD_BYTES, "a few full streams must fit a link"),
         (
             LINK_QUEUE_BYTES
                 + LINK_CONTROL_BYTES
                 + LINK_UNREAD_BYTES
                 + LINK_OVERHEAD
-                + STREAMS_PER_LINK_MAX * STREAM_OVERHEAD
-                <= LINK_BYTES_MAX,
-            "the parts of a link must fit its total",
+                + MAX_STREAMS_PER_LINK * STREAM_OVERHEAD
+                <= MAX_LINK_BYTES,
+            "per-link limits must not exceed the link memory limit",
         ),
-        (STREAMS_PER_LINK_MAX <= HANDLERS_MAX, "one link's streams must find handlers"),
-        (HANDSHAKE_GRACE < HANDSHAKE_TIME_MAX, "a silent connection must make way before its time is over"),
-        (DIAL_TIME_MAX < HANDSHAKE_TIME_MAX + DIAL_TIME_MAX, "times must be positive"),
+        (MAX_STREAMS_PER_LINK <= MAX_HANDLERS, "the handler limit must cover all streams of one link"),
+        (HANDSHAKE_GRACE < HANDSHAKE_TIMEOUT, "the handshake grace period must be shorter than the timeout"),
+        (DIAL_TIMEOUT < HANDSHAKE_TIMEOUT + DIAL_TIMEOUT, "the handshake timeout must be positive"),
     ];
     rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err((*rule).to_owned()))
 }
 
-/// Longest key or value of a label in bytes.
-pub const LABEL_MAX: usize = 1024;
+/// Maximum length of a label key or value.
+pub const MAX_LABEL_BYTES: usize = 1024;
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_limits_do_not_contradict_each_other() {
+    fn limits_are_consistent() {
         assert_eq!(super::check(), Ok(()));
     }
 }

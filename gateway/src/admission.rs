@@ -1,8 +1,8 @@
-//! How many requests are here, and whether one more may come.
+//! Admission control and in-flight request accounting.
 //!
-//! A [`Ticket`] is one request from accept to the end of its body: it goes from the handler into the body, and
-//! its drop, wherever that happens, gives the permit back and counts the outcome. A ticket dropped
-//! without a verdict is a client that left.
+//! An [`AdmissionPermit`] lives from a request's arrival to the end of its response body. Dropping
+//! it releases its reservations and records the outcome; a missing outcome counts as a client
+//! disconnect.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,21 +12,22 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use crate::Limits;
-use crate::error::HttpFault;
+use crate::error::HttpError;
 use crate::metrics::GatewayMetrics;
-use crate::metrics::Outcome;
+use crate::metrics::StatusClass;
 use crate::metrics::Route;
 use crate::quota::Quota;
 use crate::quota::Reservation;
 use crate::quota::Resource;
 use crate::quota::Tenant;
 
-/// Per-request memory exempt from the budget, so that small requests are served even when large ones exhaust it.
+/// Per-request memory exempt from the budget, so that small requests are served even when large
+/// ones exhaust it.
 const BYTES_PER_PERMIT: usize = 16 << 10;
 
-/// The counts of one gateway.
+/// The gateway's concurrency and memory quotas.
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub(crate) struct AdmissionController {
     permits: Arc<Quota>,
     memory: Arc<Quota>,
     in_flight: watch::Sender<usize>,
@@ -34,24 +35,24 @@ pub(crate) struct Admission {
     pub(crate) metrics: GatewayMetrics,
 }
 
-/// One request in this gateway.
+/// RAII guard for one in-flight request.
 #[derive(Debug)]
-pub(crate) struct Ticket {
-    admission: Arc<Admission>,
+pub(crate) struct AdmissionPermit {
+    admission: Arc<AdmissionController>,
     route: Route,
-    permit: Option<Reservation>,
+    slot: Option<Reservation>,
     memory: Option<Reservation>,
     memory_bytes: usize,
     /// Size of the retained request body, accounted in addition to `memory_bytes`.
     body_bytes: usize,
-    verdict: Option<Outcome>,
-    since: Instant,
+    outcome: Option<StatusClass>,
+    arrived_at: Instant,
 }
 
-impl Admission {
+impl AdmissionController {
     pub(crate) fn new(limits: &Limits) -> Arc<Self> {
         Arc::new(Self {
-            permits: Quota::new(Resource { capacity: limits.requests_max, unit: "requests", flag: "max-concurrent-requests" }),
+            permits: Quota::new(Resource { capacity: limits.max_requests, unit: "requests", flag: "max-concurrent-requests" }),
             memory: Quota::new(Resource { capacity: limits.request_memory, unit: "bytes", flag: "request-memory" }),
             in_flight: watch::Sender::new(0),
             draining: AtomicBool::new(false),
@@ -59,71 +60,68 @@ impl Admission {
         })
     }
 
-    /// Counts a request in. It needs [`Ticket::admit`] before it may use anything.
-    pub(crate) fn arrive(self: &Arc<Self>, route: Route) -> Ticket {
+    /// Counts a request as in flight. Nothing is reserved until [`AdmissionPermit::admit`].
+    pub(crate) fn begin_request(self: &Arc<Self>, route: Route) -> AdmissionPermit {
         self.in_flight.send_modify(|count| *count += 1);
         self.metrics.in_flight.increment(1.0);
-        Ticket {
+        AdmissionPermit {
             admission: self.clone(),
             route,
-            permit: None,
+            slot: None,
             memory: None,
             memory_bytes: 0,
             body_bytes: 0,
-            verdict: None,
-            since: Instant::now(),
+            outcome: None,
+            arrived_at: Instant::now(),
         }
     }
 
-    /// From now on nobody is admitted; who is here may finish.
+    /// Stops admitting requests. In-flight requests continue.
     pub(crate) fn drain(&self) {
         self.draining.store(true, Ordering::Release);
     }
 
-    /// True after [`Self::drain`].
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Acquire)
     }
 
-    /// Requests here now.
     pub(crate) fn in_flight(&self) -> usize {
         *self.in_flight.borrow()
     }
 
-    /// Waits until no request is here.
-    pub(crate) async fn idle(&self) {
+    /// Waits until no request is in flight.
+    pub(crate) async fn wait_idle(&self) {
         // The sender lives in `self`, so this cannot fail while it is borrowed.
         let _closed = self.in_flight.subscribe().wait_for(|count| *count == 0).await.is_err();
     }
 
-    /// Permits not taken.
     #[cfg(test)]
-    pub(crate) fn permits_free(&self) -> usize {
+    pub(crate) fn available_permits(&self) -> usize {
         self.permits.available()
     }
 
     /// Unreserved bytes of the memory budget.
     #[cfg(test)]
-    pub(crate) fn memory_free(&self) -> usize {
+    pub(crate) fn available_memory(&self) -> usize {
         self.memory.available()
     }
 }
 
-impl Ticket {
+impl AdmissionPermit {
     /// Takes a permit from the tenant's share. Never waits.
-    pub(crate) fn admit(&mut self, tenant: &Tenant) -> Result<(), HttpFault> {
+    pub(crate) fn admit(&mut self, tenant: &Tenant) -> Result<(), HttpError> {
         if self.admission.is_draining() {
-            return Err(HttpFault::Draining);
+            return Err(HttpError::Draining);
         }
         self.memory = Some(self.admission.memory.reserve(tenant, 0)?);
-        self.permit = Some(self.admission.permits.reserve(tenant, 1)?);
+        self.slot = Some(self.admission.permits.reserve(tenant, 1)?);
         self.admission.metrics.permits.increment(1.0);
         Ok(())
     }
 
     /// The tenant of an admitted request.
     pub(crate) fn tenant(&self) -> Option<&Tenant> {
-        self.permit.as_ref().map(Reservation::tenant)
+        self.slot.as_ref().map(Reservation::tenant)
     }
 
     /// The bytes currently accounted to the request.
@@ -132,7 +130,7 @@ impl Ticket {
     }
 
     /// Accounts `bytes` to the request, replacing the previous amount.
-    pub(crate) fn set_memory(&mut self, bytes: usize) -> Result<(), HttpFault> {
+    pub(crate) fn set_memory(&mut self, bytes: usize) -> Result<(), HttpError> {
         if let Some(memory) = &mut self.memory {
             // Rounding down leaves the first unit free and keeps most calls off the quota's lock.
             let total = bytes + self.body_bytes;
@@ -160,7 +158,7 @@ impl Ticket {
     }
 
     /// Accounts `bytes` more to the request.
-    pub(crate) fn add_memory(&mut self, bytes: usize) -> Result<(), HttpFault> {
+    pub(crate) fn add_memory(&mut self, bytes: usize) -> Result<(), HttpError> {
         self.set_memory(self.memory_bytes + bytes)
     }
 
@@ -169,33 +167,30 @@ impl Ticket {
         self.memory.take()
     }
 
-    /// Says how the request ended.
-    pub(crate) fn settle(&mut self, outcome: Outcome) {
-        self.verdict = Some(outcome);
+    pub(crate) fn set_outcome(&mut self, outcome: StatusClass) {
+        self.outcome = Some(outcome);
     }
 
-    /// When it arrived.
-    pub(crate) fn since(&self) -> Instant {
-        self.since
+    pub(crate) fn arrived_at(&self) -> Instant {
+        self.arrived_at
     }
 
-    /// The handles to measure it with.
     pub(crate) fn metrics(&self) -> &GatewayMetrics {
         &self.admission.metrics
     }
 }
 
-impl Drop for Ticket {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         let metrics = &self.admission.metrics;
-        if self.permit.take().is_some() {
+        if self.slot.take().is_some() {
             metrics.permits.decrement(1.0);
         }
-        let outcome = self.verdict.unwrap_or(Outcome::Cancelled);
-        if outcome == Outcome::Cancelled {
+        let outcome = self.outcome.unwrap_or(StatusClass::Cancelled);
+        if outcome == StatusClass::Cancelled {
             metrics.cancelled.increment(1);
         }
-        metrics.count(self.route, outcome);
+        metrics.record_request(self.route, outcome);
         metrics.in_flight.decrement(1.0);
         self.admission.in_flight.send_modify(|count| *count -= 1);
     }

@@ -1,4 +1,4 @@
-//! The cluster, as the gateway sees it.
+//! The gateway's interface to the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,46 +9,46 @@ use futures::stream::BoxStream;
 use starling_ids::ModelId;
 use starling_ids::RequestId;
 use starling_ids::baggage::Baggage;
-use starling_protocol::constraints::Wishes;
-use starling_protocol::decision_trace::Slip;
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::BatchPart;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ServedModel;
-use starling_protocol::rate_limit::Standing;
+use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-use crate::auth::identity::Who;
+use crate::auth::identity::RequestIdentity;
 
-/// The frames of one request, in order. Ends after the last answer's finish; a stream that ends before it
-/// is a broken one. Dropping it cancels the request wherever it is.
-pub type Generation = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
+/// The ordered frames of one request. Ending before every choice has finished is an error. Dropping
+/// the stream cancels the request.
+pub type GenerationStream = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
 
 /// One prompt to complete.
 #[derive(Debug, Clone)]
-pub struct Call {
-    /// The client request. Several prompts of one request share it.
+pub struct BackendRequest {
+    /// ID of the HTTP request, shared by all its prompts.
     pub request: RequestId,
-    /// What is asked for.
+    /// Prompt tokens and generation parameters.
     pub spec: GenerateSpec,
     /// This call's position and scheduling class within its batch.
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub deadline: Duration,
-    /// W3C `traceparent` of the client, checked for its form.
+    /// The client's validated W3C `traceparent`.
     pub trace_parent: Option<String>,
-    /// W3C baggage of the client, within its limits.
+    /// The client's W3C baggage, truncated to the limits.
     pub baggage: Baggage,
-    /// Who asks.
-    pub who: Who,
-    /// What keeps this client's requests on one worker, for policies that look at it.
+    /// Tenant, priority and rate limit.
+    pub identity: RequestIdentity,
+    /// Key for session affinity routing.
     pub session: Option<String>,
-    /// What the client asks of the choice of worker.
-    pub wishes: Wishes,
-    /// Where the decisions are written down, when the client wants to know them.
-    pub slip: Option<Slip>,
+    /// Constraints on worker selection.
+    pub constraints: RoutingConstraints,
+    /// Collects routing decision records, if the client requested them.
+    pub decision_trace: Option<DecisionTrace>,
 }
 
 /// Whether new requests should be sent here.
@@ -56,13 +56,13 @@ pub struct Call {
 pub enum Readiness {
     /// At least one model can be routed.
     Ready,
-    /// Not yet, or not any more; the reason is for people.
+    /// Not serving, with a human-readable reason.
     NotReady(String),
 }
 
-/// What of the cluster is to be seen; the JSON is that of the command line's verb.
+/// A query for cluster state. The result is the JSON output of the matching subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum View {
+pub enum InspectionQuery {
     /// `starling nodes`.
     Nodes,
     /// `starling instances`.
@@ -79,14 +79,13 @@ pub enum View {
     Why(RequestId),
 }
 
-/// What the gateway needs of the cluster. All calls but [`Backend::generate`], [`Backend::bundle`] and [`Backend::view`] answer from
-/// local state at once.
+/// Cluster operations that the gateway depends on. Synchronous methods use only local state.
 pub trait Backend: Send + Sync + 'static {
     /// Returns every routable model version, sorted by model name.
     fn models(&self) -> Vec<ServedModel>;
 
     /// Returns the versions of `model` that a request with these routing constraints should try.
-    fn versions(&self, model: &ModelId, _constraints: &Wishes) -> Vec<ServedModel> {
+    fn versions(&self, model: &ModelId, _constraints: &RoutingConstraints) -> Vec<ServedModel> {
         self.models().into_iter().filter(|served| served.card.id == *model).collect()
     }
 
@@ -95,27 +94,28 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Waits some seconds for a model whose workers serve and cannot be asked this moment. Resolves at once when the model can
-    /// be asked for, or when nothing is known that would change that.
-    fn reach(&self, _model: &ModelId) -> BoxFuture<'static, ()> {
+    /// Waits a few seconds for a model whose workers are serving but temporarily unreachable.
+    /// Resolves immediately if the model is routable or not expected to become so.
+    fn wait_until_routable(&self, _model: &ModelId) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    /// Tokenizer and template of a model. The gateway keeps what it gets, by the card's digest.
+    /// Fetches a model's tokenizer and chat template. The gateway caches the result by digest.
     fn bundle(&self, card: &ModelCard) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>>;
 
-    /// Finds a worker. Resolves when one has accepted, before its first token; dropping it cancels.
-    fn generate(&self, call: Call) -> BoxFuture<'static, Result<Generation, GenerateError>>;
+    /// Routes a request. Resolves once a worker accepts it, before the first token. Dropping the
+    /// future cancels the request.
+    fn generate(&self, call: BackendRequest) -> BoxFuture<'static, Result<GenerationStream, GenerateError>>;
 
-    /// How the budget of a tenant stands that has one, by what this node knows.
-    fn budget(&self, _who: &Who) -> Option<Standing> {
+    /// Returns this node's view of the tenant's rate limit, if it has one.
+    fn rate_limit_status(&self, _identity: &RequestIdentity) -> Option<RateLimitStatus> {
         None
     }
 
-    /// What people see of the cluster, as JSON.
-    fn view(&self, _view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-        let nothing = "this node shows nothing of the cluster".to_owned();
-        Box::pin(std::future::ready(Err(GenerateError::Unavailable(nothing))))
+    /// Returns cluster state as JSON.
+    fn inspect(&self, _query: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+        let message = "this node does not support cluster inspection".to_owned();
+        Box::pin(std::future::ready(Err(GenerateError::Unavailable(message))))
     }
 
     /// Whether this node can serve.

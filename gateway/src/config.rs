@@ -1,7 +1,7 @@
-//! Every setting of the gateway, with its unit and bounds.
+//! Gateway configuration.
 
 use crate::limits::ConfigError;
-use crate::limits::within;
+use crate::limits::check_range;
 use std::net::Ipv4Addr;
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -21,50 +21,49 @@ use crate::postprocess::tool_parsers::ToolFormat;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewayConfig {
-    /// Where to listen. Port 0 takes a free one.
+    /// Listen address. Port 0 selects a free port.
     pub http: SocketAddr,
     /// Bounds on what clients can consume.
     pub limits: Limits,
     /// Total timeout of a request in milliseconds; 0 for none. At most 86,400,000.
-    pub request_ms_max: u64,
+    pub request_timeout_ms: u64,
     /// Milliseconds that a request may wait for its first or next token. 100 to 86,400,000.
-    pub stream_idle_ms_max: u64,
+    pub stream_idle_timeout_ms: u64,
     /// Bytes of output buffered for slow readers, over all streams.
-    pub stream_buffer_bytes_max: usize,
-    /// Milliseconds that running requests get after a shutdown was asked for. At most 86,400,000.
-    pub drain_ms_max: u64,
-    /// Keys that a client may present as `Authorization: Bearer KEY`. Empty: no key is asked for. Each 8 to 512
-    /// visible ASCII characters. Never written out again.
+    pub max_stream_buffer_bytes: usize,
+    /// Grace period for in-flight requests at shutdown. At most 86,400,000.
+    pub drain_timeout_ms: u64,
+    /// Accepted bearer tokens. An empty set disables authentication. Never serialized.
     #[serde(skip_serializing)]
     pub api_keys: ApiKeys,
-    /// Header whose value keeps requests together, in lower case.
+    /// Lowercase name of the session affinity header.
     pub session_header: String,
-    /// What reads tool calls out of answers.
+    /// Extracts tool calls from the output.
     pub tool_parser: ParserChoice<ToolFormat>,
-    /// What parts thoughts from answers.
+    /// Extracts reasoning from the output.
     pub reasoning_parser: ParserChoice<ReasoningFormat>,
 }
 
-/// Which parser reads a part of the answers.
+/// Selects a tool call or reasoning parser.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ParserChoice<F> {
-    /// The one that fits the model's chat template.
+    /// Detect the format from the model's chat template.
     #[default]
     Auto,
-    /// No one: the part stays in the text.
+    /// Disable parsing and leave the text in the content.
     None,
-    /// This one, whatever the model.
+    /// Use this format for every model.
     #[serde(untagged)]
     Fixed(F),
 }
 
 impl<F> ParserChoice<F> {
-    /// The parser for a model whose template calls for `auto`.
+    /// Returns the format to use, given the one detected from the template.
     #[must_use]
-    pub fn resolve(self, auto: Option<F>) -> Option<F> {
+    pub fn resolve(self, detected: Option<F>) -> Option<F> {
         match self {
-            Self::Auto => auto,
+            Self::Auto => detected,
             Self::None => None,
             Self::Fixed(format) => Some(format),
         }
@@ -89,10 +88,10 @@ impl Default for GatewayConfig {
         Self {
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 8000)),
             limits: Limits::default(),
-            request_ms_max: 0,
-            stream_idle_ms_max: 600_000,
-            stream_buffer_bytes_max: 64 << 20,
-            drain_ms_max: 30_000,
+            request_timeout_ms: 0,
+            stream_idle_timeout_ms: 600_000,
+            max_stream_buffer_bytes: 64 << 20,
+            drain_timeout_ms: 30_000,
             api_keys: ApiKeys::default(),
             session_header: "x-session-id".to_owned(),
             tool_parser: ParserChoice::Auto,
@@ -102,15 +101,15 @@ impl Default for GatewayConfig {
 }
 
 impl std::fmt::Debug for GatewayConfig {
-    /// Keys are counted, never shown.
+    /// Prints only the number of API keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("GatewayConfig")
             .field("http", &self.http)
             .field("limits", &self.limits)
-            .field("request_ms_max", &self.request_ms_max)
-            .field("stream_idle_ms_max", &self.stream_idle_ms_max)
-            .field("stream_buffer_bytes_max", &self.stream_buffer_bytes_max)
-            .field("drain_ms_max", &self.drain_ms_max)
+            .field("request_timeout_ms", &self.request_timeout_ms)
+            .field("stream_idle_timeout_ms", &self.stream_idle_timeout_ms)
+            .field("max_stream_buffer_bytes", &self.max_stream_buffer_bytes)
+            .field("drain_timeout_ms", &self.drain_timeout_ms)
             .field("api_keys", &self.api_keys.load().len())
             .field("session_header", &self.session_header)
             .field("tool_parser", &self.tool_parser)
@@ -123,11 +122,11 @@ impl GatewayConfig {
     /// Checks every bound.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.limits.validate()?;
-        within("request_ms_max", self.request_ms_max, 0, 86_400_000)?;
-        within("stream_idle_ms_max", self.stream_idle_ms_max, 100, 86_400_000)?;
-        within("drain_ms_max", self.drain_ms_max, 0, 86_400_000)?;
+        check_range("request_timeout_ms", self.request_timeout_ms, 0, 86_400_000)?;
+        check_range("stream_idle_timeout_ms", self.stream_idle_timeout_ms, 100, 86_400_000)?;
+        check_range("drain_timeout_ms", self.drain_timeout_ms, 0, 86_400_000)?;
         if HeaderName::from_lowercase(self.session_header.as_bytes()).is_err() {
-            let rule = "the name of a header in lower case".to_owned();
+            let rule = "must be a lowercase header name".to_owned();
             return Err(ConfigError { field: "session_header", rule });
         }
         api_keys::validate(&self.api_keys.load())
@@ -135,14 +134,14 @@ impl GatewayConfig {
 
     /// The total timeout of a request, if one is set.
     #[must_use]
-    pub fn request_max(&self) -> Option<Duration> {
-        (self.request_ms_max > 0).then(|| Duration::from_millis(self.request_ms_max))
+    pub fn request_timeout(&self) -> Option<Duration> {
+        (self.request_timeout_ms > 0).then(|| Duration::from_millis(self.request_timeout_ms))
     }
 
-    /// Time for running requests after a shutdown was asked for.
+    /// The grace period for in-flight requests at shutdown.
     #[must_use]
-    pub fn drain_max(&self) -> Duration {
-        Duration::from_millis(self.drain_ms_max)
+    pub fn drain_timeout(&self) -> Duration {
+        Duration::from_millis(self.drain_timeout_ms)
     }
 }
 
@@ -152,13 +151,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_setting_out_of_bounds_is_named() {
+    fn validation_error_names_the_setting() {
         assert_eq!(GatewayConfig::default().validate(), Ok(()));
         let error =
-            GatewayConfig { limits: Limits { requests_max: 0, ..Limits::default() }, ..GatewayConfig::default() }
+            GatewayConfig { limits: Limits { max_requests: 0, ..Limits::default() }, ..GatewayConfig::default() }
                 .validate()
                 .expect_err("no permits");
-        assert_eq!(error.to_string(), "gateway.requests_max: 0 is not within 1 to 1000000");
+        assert_eq!(error.to_string(), "gateway.max_requests: 0 is not within 1 to 1000000");
         let keyed = GatewayConfig { api_keys: vec!["secret-key".into()].into(), ..GatewayConfig::default() };
         assert!(keyed.validate().is_ok() && !format!("{keyed:?}").contains("secret"));
     }

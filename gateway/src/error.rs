@@ -1,7 +1,7 @@
-//! Every fault and its HTTP answer: one table, total.
+//! Maps every request error to an HTTP status and an OpenAI error envelope.
 //!
-//! The parts of the gateway and the cluster say what went wrong and know no status; [`Fault::answer`] is the
-//! only place that does. A fault of the client is 4xx and names the field; it is never retried.
+//! [`RequestError::to_api_error`] holds the whole mapping. Invalid requests get a 4xx status that
+//! names the offending field.
 
 use std::time::Duration;
 
@@ -18,96 +18,73 @@ use thiserror::Error;
 
 
 use crate::openai::json_writer;
-use crate::openai::validate::ValidateError;
+use crate::openai::validate::ValidationError;
 use crate::preprocess::PromptError;
 use crate::quota::QuotaError;
-use crate::postprocess::FrameFault;
+use crate::postprocess::FrameError;
 
-/// What HTTP itself got wrong, before a request was read.
+/// An HTTP, authentication or admission error.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(crate) enum HttpFault {
-    /// The body is over the limit.
+pub(crate) enum HttpError {
     #[error("the request body is larger than {limit} bytes (--max-body-size)")]
     BodyTooLarge {
-        /// The limit, decoded bytes.
+        /// Counted after transfer decoding.
         limit: usize,
     },
-    /// The client went on sending for too long.
     #[error("the request body did not arrive within {0:?} (--body-timeout-secs)")]
-    BodyTooSlow(Duration),
-    /// The connection broke while the body was read.
-    #[error("the request body broke off")]
-    BodyBroken,
-    /// Not JSON by its own word.
+    BodyTimeout(Duration),
+    #[error("the request body is incomplete")]
+    IncompleteBody,
     #[error("the Content-Type must be application/json, not {0:?}")]
-    NotJson(String),
-    /// A compressed body.
-    #[error("the Content-Encoding {0:?} is not supported; send the body as it is")]
-    Encoded(String),
-    /// No such route.
-    #[error("there is no {method} {path}")]
+    UnsupportedContentType(String),
+    #[error("the Content-Encoding {0:?} is not supported; send the body uncompressed")]
+    UnsupportedEncoding(String),
+    #[error("no route for {method} {path}")]
     UnknownRoute {
-        /// The method.
         method: String,
-        /// The path, cut to 200 characters.
+        /// Truncated to 200 characters.
         path: String,
     },
-    /// The route exists, for another method.
-    #[error("{path} does not answer {method}")]
-    Method {
-        /// The method.
+    #[error("method {method} is not allowed for {path}")]
+    MethodNotAllowed {
         method: String,
-        /// The path, cut to 200 characters.
+        /// Truncated to 200 characters.
         path: String,
     },
-    /// No key, or an unknown one.
     #[error("a valid API key is needed: send it as `Authorization: Bearer KEY`")]
     Unauthorized,
-    /// A header that the key does not allow.
     #[error("the header {header} needs an API key with the scope {scope:?}")]
     Forbidden {
-        /// The header.
         header: &'static str,
-        /// What the key lacks.
         scope: &'static str,
     },
-    /// The page without the right to see it.
-    #[error("to see the cluster needs an API key with the scope \"view\"")]
-    MayNotSee,
-    /// A header that cannot be read.
+    #[error("viewing the cluster requires an API key with the scope \"view\"")]
+    MissingViewScope,
     #[error("the header {name} {rule}")]
-    Header {
-        /// The header.
+    InvalidHeader {
         name: String,
-        /// What would be right.
         rule: String,
     },
     /// A permit, a connection or memory is not available.
     #[error(transparent)]
     Quota(#[from] QuotaError),
-    /// The gateway is going away.
     #[error("this gateway is shutting down")]
     Draining,
 }
 
-/// Anything that ends a request early.
+/// Any error that fails a request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(crate) enum Fault {
-    /// HTTP.
+pub(crate) enum RequestError {
     #[error(transparent)]
-    Http(#[from] HttpFault),
-    /// The request's fields.
+    Http(#[from] HttpError),
     #[error(transparent)]
-    Validate(#[from] ValidateError),
-    /// The prompt.
+    Validation(#[from] ValidationError),
     #[error(transparent)]
     Prompt(PromptError),
-    /// The cluster.
     #[error(transparent)]
     Generate(#[from] GenerateError),
-    /// The worker's frames.
     #[error(transparent)]
-    Frame(#[from] FrameFault),
+    Frame(#[from] FrameError),
     /// No token arrived within the stream idle timeout.
     #[error("no token was generated for {0:?}; retry, or raise --stream-idle-timeout-secs")]
     StreamIdle(Duration),
@@ -116,85 +93,81 @@ pub(crate) enum Fault {
     SlowReader,
 }
 
-/// The row of the table for one fault.
+/// An error as reported to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Answer {
-    /// Status before the first byte of a reply; afterwards the stream ends with an error frame.
+pub(crate) struct ApiError {
+    /// Not sent if streaming has started; the stream then ends with an error event.
     pub(crate) status: StatusCode,
-    /// For programs; from a closed set.
+    /// Machine-readable error code.
     pub(crate) code: &'static str,
-    /// The field of the request.
+    /// The offending request field.
     pub(crate) param: Option<String>,
-    /// For people.
     pub(crate) message: String,
-    /// When to try again.
     pub(crate) retry_after: Option<Duration>,
 }
 
-/// Retry after this when nothing better is known.
-const RETRY_AFTER_DEFAULT: Duration = Duration::from_secs(1);
+const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-impl Fault {
-    /// The HTTP answer to this fault.
-    pub(crate) fn answer(&self) -> Answer {
+impl RequestError {
+    pub(crate) fn to_api_error(&self) -> ApiError {
         let (status, code, param, retry_after) = match self {
-            Self::Http(fault) => http_row(fault),
-            Self::Validate(error) => (StatusCode::BAD_REQUEST, error.code(), error.param().map(str::to_owned), None),
-            Self::Prompt(error) => prompt_row(error),
-            Self::Generate(error) => generate_row(error),
+            Self::Http(error) => map_http_error(error),
+            Self::Validation(error) => (StatusCode::BAD_REQUEST, error.code(), error.param().map(str::to_owned), None),
+            Self::Prompt(error) => map_prompt_error(error),
+            Self::Generate(error) => map_generate_error(error),
             Self::StreamIdle(_) => (StatusCode::GATEWAY_TIMEOUT, "stream_idle_timeout", None, None),
             Self::SlowReader => (StatusCode::REQUEST_TIMEOUT, "slow_reader", None, None),
             Self::Frame(_) => (StatusCode::INTERNAL_SERVER_ERROR, "engine_error", None, None),
         };
-        Answer { status, code, param, message: self.to_string(), retry_after }
+        ApiError { status, code, param, message: self.to_string(), retry_after }
     }
 }
 
-type Row = (StatusCode, &'static str, Option<String>, Option<Duration>);
+type ErrorMapping = (StatusCode, &'static str, Option<String>, Option<Duration>);
 
-fn http_row(fault: &HttpFault) -> Row {
-    let (status, code) = match fault {
-        HttpFault::BodyTooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
-        HttpFault::BodyTooSlow(_) => (StatusCode::REQUEST_TIMEOUT, "request_timeout"),
-        HttpFault::BodyBroken => (StatusCode::BAD_REQUEST, "incomplete_body"),
-        HttpFault::NotJson(_) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_content_type"),
-        HttpFault::Encoded(_) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_content_encoding"),
-        HttpFault::UnknownRoute { .. } => (StatusCode::NOT_FOUND, "unknown_url"),
-        HttpFault::Method { .. } => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
-        HttpFault::Unauthorized => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
-        HttpFault::Forbidden { .. } | HttpFault::MayNotSee => (StatusCode::FORBIDDEN, "missing_scope"),
-        HttpFault::Header { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),
-        HttpFault::Quota(QuotaError::Exhausted(_)) => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
-        HttpFault::Quota(QuotaError::TenantShare(_)) => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
-        HttpFault::Quota(QuotaError::TooLarge(_)) => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
-        HttpFault::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
+fn map_http_error(error: &HttpError) -> ErrorMapping {
+    let (status, code) = match error {
+        HttpError::BodyTooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
+        HttpError::BodyTimeout(_) => (StatusCode::REQUEST_TIMEOUT, "request_timeout"),
+        HttpError::IncompleteBody => (StatusCode::BAD_REQUEST, "incomplete_body"),
+        HttpError::UnsupportedContentType(_) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_content_type"),
+        HttpError::UnsupportedEncoding(_) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_content_encoding"),
+        HttpError::UnknownRoute { .. } => (StatusCode::NOT_FOUND, "unknown_url"),
+        HttpError::MethodNotAllowed { .. } => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
+        HttpError::Unauthorized => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
+        HttpError::Forbidden { .. } | HttpError::MissingViewScope => (StatusCode::FORBIDDEN, "missing_scope"),
+        HttpError::InvalidHeader { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),
+        HttpError::Quota(QuotaError::Exhausted(_)) => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
+        HttpError::Quota(QuotaError::TenantShare(_)) => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
+        HttpError::Quota(QuotaError::TooLarge(_)) => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
+        HttpError::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     };
     let retryable = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
-    let retry = retryable.then_some(RETRY_AFTER_DEFAULT);
+    let retry = retryable.then_some(DEFAULT_RETRY_AFTER);
     (status, code, None, retry)
 }
 
-fn prompt_row(error: &PromptError) -> Row {
-    let bad = |param: &str, code| (StatusCode::BAD_REQUEST, code, Some(param.to_owned()), None);
+fn map_prompt_error(error: &PromptError) -> ErrorMapping {
+    let bad_request = |param: &str, code| (StatusCode::BAD_REQUEST, code, Some(param.to_owned()), None);
     match error {
-        PromptError::NoTemplate => bad("messages", "no_chat_template"),
-        PromptError::Refused(_) => bad("messages", "invalid_value"),
-        PromptError::UnreadableCalls => bad("tools", "unsupported_value"),
-        PromptError::TooLong { param, .. } => bad(param, "context_length_exceeded"),
-        PromptError::TemplateLimit(_) => bad("messages", "template_limit_exceeded"),
-        PromptError::Empty => bad("prompt", "invalid_value"),
+        PromptError::NoTemplate => bad_request("messages", "no_chat_template"),
+        PromptError::Rejected(_) => bad_request("messages", "invalid_value"),
+        PromptError::UnsupportedToolFormat => bad_request("tools", "unsupported_value"),
+        PromptError::TooLong { param, .. } => bad_request(param, "context_length_exceeded"),
+        PromptError::TemplateLimit(_) => bad_request("messages", "template_limit_exceeded"),
+        PromptError::Empty => bad_request("prompt", "invalid_value"),
         PromptError::Untokenizable(_) => (StatusCode::BAD_REQUEST, "invalid_value", None, None),
         PromptError::Model { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "model_error", None, None),
     }
 }
 
-fn generate_row(error: &GenerateError) -> Row {
-    let client = |status, code, param: Option<&str>| (status, code, param.map(str::to_owned), None);
+fn map_generate_error(error: &GenerateError) -> ErrorMapping {
+    let client_error = |status, code, param: Option<&str>| (status, code, param.map(str::to_owned), None);
     match error {
-        GenerateError::UnknownModel(_) => client(StatusCode::NOT_FOUND, "model_not_found", Some("model")),
-        GenerateError::UnknownAdapter { .. } => client(StatusCode::NOT_FOUND, "adapter_not_found", Some(ADAPTER)),
-        GenerateError::Invalid { param, .. } => client(StatusCode::BAD_REQUEST, "invalid_value", param.as_deref()),
-        GenerateError::ContextLength { .. } => client(StatusCode::BAD_REQUEST, "context_length_exceeded", None),
+        GenerateError::UnknownModel(_) => client_error(StatusCode::NOT_FOUND, "model_not_found", Some("model")),
+        GenerateError::UnknownAdapter { .. } => client_error(StatusCode::NOT_FOUND, "adapter_not_found", Some(ADAPTER_HEADER)),
+        GenerateError::Invalid { param, .. } => client_error(StatusCode::BAD_REQUEST, "invalid_value", param.as_deref()),
+        GenerateError::ContextLength { .. } => client_error(StatusCode::BAD_REQUEST, "context_length_exceeded", None),
         GenerateError::Overloaded { retry_after_ms } => {
             let retry_after = Some(Duration::from_millis(*retry_after_ms));
             (StatusCode::SERVICE_UNAVAILABLE, "overloaded", None, retry_after)
@@ -204,7 +177,7 @@ fn generate_row(error: &GenerateError) -> Row {
             (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded", None, retry_after)
         }
         GenerateError::Unavailable(_) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "no_worker", None, Some(RETRY_AFTER_DEFAULT))
+            (StatusCode::SERVICE_UNAVAILABLE, "no_worker", None, Some(DEFAULT_RETRY_AFTER))
         }
         GenerateError::WorkerLost { .. } => (StatusCode::BAD_GATEWAY, "worker_lost", None, None),
         GenerateError::Deadline => (StatusCode::GATEWAY_TIMEOUT, "deadline_exceeded", None, None),
@@ -212,9 +185,9 @@ fn generate_row(error: &GenerateError) -> Row {
     }
 }
 
-impl Answer {
-    /// OpenAI's word for whose fault it is.
-    fn kind(&self) -> &'static str {
+impl ApiError {
+    /// Returns the envelope's `type` field.
+    fn error_type(&self) -> &'static str {
         match self.status {
             StatusCode::UNAUTHORIZED => "authentication_error",
             StatusCode::FORBIDDEN => "permission_error",
@@ -224,30 +197,29 @@ impl Answer {
         }
     }
 
-    /// The error envelope, without a line end.
-    pub(crate) fn write(&self, out: &mut BytesMut) {
+    /// Writes the error envelope without a trailing newline.
+    pub(crate) fn write_json(&self, out: &mut BytesMut) {
         out.extend_from_slice(b"{\"error\":{\"message\":");
-        json_writer::string(out, &self.message);
+        json_writer::write_string(out, &self.message);
         out.extend_from_slice(b",\"type\":");
-        json_writer::string(out, self.kind());
+        json_writer::write_string(out, self.error_type());
         out.extend_from_slice(b",\"param\":");
         match &self.param {
-            Some(param) => json_writer::string(out, param),
+            Some(param) => json_writer::write_string(out, param),
             None => out.extend_from_slice(b"null"),
         }
         out.extend_from_slice(b",\"code\":");
-        json_writer::string(out, self.code);
+        json_writer::write_string(out, self.code);
         out.extend_from_slice(b"}}");
     }
 
-    /// The response with the envelope as its body.
-    pub(crate) fn response(&self) -> Response {
+    pub(crate) fn to_response(&self) -> Response {
         let mut body = BytesMut::with_capacity(256);
-        self.write(&mut body);
+        self.write_json(&mut body);
         let mut response = json_response(self.status, body.freeze());
-        if let Some(after) = self.retry_after {
-            // Whole seconds, and never "at once".
-            let seconds = after.as_millis().div_ceil(1_000).max(1);
+        if let Some(delay) = self.retry_after {
+            // Round up to at least one second.
+            let seconds = delay.as_millis().div_ceil(1_000).max(1);
             if let Ok(value) = HeaderValue::from_str(&seconds.to_string()) {
                 response.headers_mut().insert(RETRY_AFTER, value);
             }
@@ -256,7 +228,6 @@ impl Answer {
     }
 }
 
-/// A JSON body under a status.
 pub(crate) fn json_response(status: StatusCode, body: Bytes) -> Response {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
@@ -264,8 +235,8 @@ pub(crate) fn json_response(status: StatusCode, body: Bytes) -> Response {
     response
 }
 
-/// The LoRA adapter to compute with; only workers that have it.
-pub(crate) const ADAPTER: &str = "x-starling-adapter";
+/// Selects a LoRA adapter and restricts routing to workers that have it.
+pub(crate) const ADAPTER_HEADER: &str = "x-starling-adapter";
 
 #[cfg(test)]
 mod tests {
@@ -276,10 +247,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn err_01_the_envelope_is_the_one_that_clients_parse() {
-        let fault = Fault::Generate(GenerateError::Invalid { message: "no \"x\"".into(), param: Some("x".into()) });
+    fn envelope_matches_the_openai_format() {
+        let error = RequestError::Generate(GenerateError::Invalid { message: "no \"x\"".into(), param: Some("x".into()) });
         let mut body = BytesMut::new();
-        fault.answer().write(&mut body);
+        error.to_api_error().write_json(&mut body);
         let value: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
         let expected = serde_json::json!({"error":
             {"message": "no \"x\"", "type": "invalid_request_error", "param": "x", "code": "invalid_value"}});
@@ -287,11 +258,11 @@ mod tests {
     }
 
     #[test]
-    fn every_cluster_fault_has_its_status() {
-        let model = ModelId::new("m").expect("good");
-        let worker = WorkerId { node: NodeId::new("n").expect("good"), index: 0 };
+    fn generate_errors_map_to_status_codes() {
+        let model = ModelId::new("m").expect("valid");
+        let worker = WorkerId { node: NodeId::new("n").expect("valid"), index: 0 };
         let table = [
-            (GenerateError::UnknownAdapter { model: model.clone(), adapter: "a".into(), known: Vec::new() }, 404),
+            (GenerateError::UnknownAdapter { model: model.clone(), adapter: "a".into(), available: Vec::new() }, 404),
             (GenerateError::UnknownModel(model), 404),
             (GenerateError::Invalid { message: String::new(), param: None }, 400),
             (GenerateError::ContextLength { prompt: 2, context: 1 }, 400),
@@ -303,9 +274,9 @@ mod tests {
             (GenerateError::Internal(String::new()), 500),
         ];
         for (error, status) in table {
-            assert_eq!(Fault::Generate(error).answer().status.as_u16(), status);
+            assert_eq!(RequestError::Generate(error).to_api_error().status.as_u16(), status);
         }
-        let busy = Fault::Generate(GenerateError::Overloaded { retry_after_ms: 1_200 }).answer().response();
+        let busy = RequestError::Generate(GenerateError::Overloaded { retry_after_ms: 1_200 }).to_api_error().to_response();
         assert_eq!(busy.headers()[RETRY_AFTER], "2");
     }
 }

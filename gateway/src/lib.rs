@@ -1,8 +1,9 @@
 //! The OpenAI-compatible HTTP gateway.
 //!
-//! A request passes through these modules in order: `http` accepts the connection, `routes` authenticates and admits
-//! the request, [`openai`] validates it, [`preprocess`] tokenizes it, `generation` runs it on the [`Backend`], and
-//! [`postprocess`] turns the output tokens into text. The gateway accesses the cluster only through [`Backend`].
+//! A request passes through these modules in order: `http` accepts the connection, `routes`
+//! authenticates and admits the request, [`openai`] validates it, [`preprocess`] tokenizes it,
+//! `generation` runs it on the [`Backend`], and [`postprocess`] turns the output tokens into text.
+//! The gateway accesses the cluster only through [`Backend`].
 #![forbid(unsafe_code)]
 
 mod http;
@@ -30,16 +31,16 @@ mod tests;
 
 pub use auth::api_keys::ApiKeys;
 pub use backend::Backend;
-pub use backend::Call;
-pub use backend::Generation;
+pub use backend::BackendRequest;
+pub use backend::GenerationStream;
 pub use backend::Readiness;
-pub use backend::View;
+pub use backend::InspectionQuery;
 pub use auth::identity::ApiKey;
 pub use auth::identity::Caller;
-pub use limits::PRIORITY_MAX;
-pub use limits::PRIORITY_MIN;
+pub use limits::MAX_PRIORITY;
+pub use limits::MIN_PRIORITY;
 pub use auth::identity::Scope;
-pub use auth::identity::Who;
+pub use auth::identity::RequestIdentity;
 pub use limits::ConfigError;
 pub use config::GatewayConfig;
 pub use config::ParserChoice;
@@ -48,4 +49,4 @@ pub use limits::RequestLimits;
 pub use server::DrainReport;
 pub use server::Gateway;
 pub use server::GatewayError;
-pub use metrics::MetricsRender;
+pub use metrics::MetricsRenderer;

@@ -14,24 +14,29 @@ use serde::Serialize;
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
     /// Completion requests in flight.
-    pub requests_max: usize,
-    /// Connections with a completion request in flight. Idle connections are evicted above this number.
-    pub connections_max: usize,
+    pub max_requests: usize,
+    /// Connections with a completion request in flight. Idle connections are evicted above this
+    /// number.
+    pub max_connections: usize,
     /// Concurrent streams of one HTTP/2 connection.
-    pub http2_streams_max: u32,
+    pub max_http2_streams: u32,
     /// Bytes of a request's headers. Also the size of an HTTP/1 connection's read buffer.
-    pub header_size_max: usize,
+    pub max_header_size: usize,
     /// Bytes of a request body.
-    pub body_size_max: usize,
+    pub max_body_size: usize,
     /// Bytes that all requests in flight may hold in bodies, prompts and buffered responses.
     pub request_memory: usize,
-    /// Percentage of the capacity left by other tenants that one tenant may use. Ignored with a single tenant.
+    /// Percentage of the capacity left by other tenants that one tenant may use. Ignored with a
+    /// single tenant.
     pub tenant_share_percent: usize,
-    /// Percentage of a model's sequence slots that one tenant may occupy. Ignored with a single tenant.
+    /// Percentage of a model's sequence slots that one tenant may occupy. Ignored with a single
+    /// tenant.
     pub tenant_slots_percent: u8,
-    /// Threads that parse, render and tokenize large requests; 0 means one per core, and at least two.
+    /// Threads that parse, render and tokenize large requests; 0 means one per core, and at least
+    /// two.
     pub tokenizer_threads: usize,
-    /// Instruction budget (MiniJinja fuel) per chat template rendering: one unit per instruction or per 64 bytes processed.
+    /// Instruction budget (MiniJinja fuel) per chat template rendering: one unit per instruction or
+    /// per 64 bytes processed.
     pub template_fuel: u64,
     /// Time from accepting a connection to the end of its first request's headers.
     pub header_timeout: Duration,
@@ -52,32 +57,33 @@ pub struct Limits {
 #[serde(default, deny_unknown_fields)]
 pub struct RequestLimits {
     /// JSON array elements and object members, not counting the token ids of `prompt`.
-    pub json_values_max: usize,
+    pub max_json_values: usize,
     /// Entries of `messages`.
-    pub messages_max: usize,
+    pub max_messages: usize,
     /// Entries of `tools`.
-    pub tools_max: usize,
+    pub max_tools: usize,
     /// Prompts of a completion request.
-    pub prompts_max: usize,
+    pub max_prompts: usize,
     /// Prompts times `n` of a completion request.
-    pub choices_max: usize,
+    pub max_choices: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            requests_max: 4096,
-            connections_max: 8192,
-            http2_streams_max: 256,
-            header_size_max: 16 << 10,
-            body_size_max: 8 << 20,
+            max_requests: 4096,
+            max_connections: 8192,
+            max_http2_streams: 256,
+            max_header_size: 16 << 10,
+            max_body_size: 8 << 20,
             request_memory: 256 << 20,
             tenant_share_percent: 50,
             tenant_slots_percent: 90,
             tokenizer_threads: 0,
             template_fuel: 5_000_000,
             header_timeout: Duration::from_secs(30),
-            // Longer than the 60 s of common load balancers, so that the load balancer closes first.
+            // Longer than the 60 s of common load balancers, so that the load balancer closes
+            // first.
             connection_idle_timeout: Duration::from_secs(75),
             body_timeout: Duration::from_secs(30),
             write_timeout: Duration::from_secs(30),
@@ -89,22 +95,22 @@ impl Default for Limits {
 
 impl Default for RequestLimits {
     fn default() -> Self {
-        Self { json_values_max: 65_536, messages_max: 4096, tools_max: 1024, prompts_max: 128, choices_max: 256 }
+        Self { max_json_values: 65_536, max_messages: 4096, max_tools: 1024, max_prompts: 128, max_choices: 256 }
     }
 }
 
 impl Limits {
     /// Rejects values that the server cannot run with.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        within("requests_max", self.requests_max as u64, 1, 1_000_000)?;
-        within("connections_max", self.connections_max as u64, 1, 1_000_000)?;
-        within("http2_streams_max", self.http2_streams_max.into(), 1, 65_536)?;
-        within("header_size_max", self.header_size_max as u64, 8 << 10, 1 << 20)?;
-        within("body_size_max", self.body_size_max as u64, 1 << 10, 64 << 20)?;
-        within("request_memory", self.request_memory as u64, 1 << 20, 1 << 40)?;
-        within("tenant_share_percent", self.tenant_share_percent as u64, 1, 100)?;
-        within("tenant_slots_percent", self.tenant_slots_percent.into(), 1, 100)?;
-        within("tokenizer_threads", self.tokenizer_threads as u64, 0, 1_024)?;
+        check_range("max_requests", self.max_requests as u64, 1, 1_000_000)?;
+        check_range("max_connections", self.max_connections as u64, 1, 1_000_000)?;
+        check_range("max_http2_streams", self.max_http2_streams.into(), 1, 65_536)?;
+        check_range("max_header_size", self.max_header_size as u64, 8 << 10, 1 << 20)?;
+        check_range("max_body_size", self.max_body_size as u64, 1 << 10, 64 << 20)?;
+        check_range("request_memory", self.request_memory as u64, 1 << 20, 1 << 40)?;
+        check_range("tenant_share_percent", self.tenant_share_percent as u64, 1, 100)?;
+        check_range("tenant_slots_percent", self.tenant_slots_percent.into(), 1, 100)?;
+        check_range("tokenizer_threads", self.tokenizer_threads as u64, 0, 1_024)?;
         let durations = [
             ("header_timeout", self.header_timeout),
             ("connection_idle_timeout", self.connection_idle_timeout),
@@ -125,21 +131,21 @@ impl Limits {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("gateway.{field}: {rule}")]
 pub struct ConfigError {
-    /// The setting.
+    /// Name of the setting.
     pub field: &'static str,
-    /// What would be right.
+    /// The violated constraint.
     pub rule: String,
 }
 
-pub(crate) fn within(field: &'static str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
+pub(crate) fn check_range(field: &'static str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
     if (min..=max).contains(&value) {
         return Ok(());
     }
     Err(ConfigError { field, rule: format!("{value} is not within {min} to {max}") })
 }
 
-/// The most urgent a request can be; higher numbers wait longer.
-pub const PRIORITY_MIN: i32 = -100;
+/// The most urgent priority value.
+pub const MIN_PRIORITY: i32 = -100;
 
-/// The least urgent.
-pub const PRIORITY_MAX: i32 = 100;
+/// The least urgent priority value.
+pub const MAX_PRIORITY: i32 = 100;

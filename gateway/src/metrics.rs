@@ -1,6 +1,6 @@
-//! The gateway's metric handles, taken once so that a token costs no look-up.
+//! Gateway metric handles, registered once to avoid a lookup per token.
 //!
-//! Labels come from closed sets: a client's text never becomes one.
+//! Label values come from enums, so clients cannot increase cardinality.
 
 use std::sync::Arc;
 use metrics::Counter;
@@ -11,53 +11,45 @@ use metrics::gauge;
 use metrics::histogram;
 use starling_metrics::Metric;
 
-/// What was asked for.
+/// The `route` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// Chat completions.
     Chat,
-    /// Raw completions.
     Completions,
-    /// The model list, or one model.
     Models,
-    /// The page that shows the cluster.
-    Console,
-    /// Everything else that does not exist.
+    Ui,
+    /// An unmatched path or method.
     Unknown,
 }
 
-/// How a request ended.
+/// The `class` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// Answered as asked.
+pub(crate) enum StatusClass {
     Ok,
-    /// The client's fault.
     ClientError,
-    /// Ours.
     ServerError,
-    /// The client left.
+    /// The client disconnected.
     Cancelled,
 }
 
 impl Route {
-    const ALL: [Self; 5] = [Self::Chat, Self::Completions, Self::Models, Self::Console, Self::Unknown];
+    const ALL: [Self; 5] = [Self::Chat, Self::Completions, Self::Models, Self::Ui, Self::Unknown];
 
     const fn label(self) -> &'static str {
         match self {
             Self::Chat => "chat_completions",
             Self::Completions => "completions",
             Self::Models => "models",
-            Self::Console => "ui",
+            Self::Ui => "ui",
             Self::Unknown => "unknown",
         }
     }
 }
 
-impl Outcome {
+impl StatusClass {
     const ALL: [Self; 4] = [Self::Ok, Self::ClientError, Self::ServerError, Self::Cancelled];
 
-    /// Of an HTTP status.
-    pub(crate) const fn of(status: u16) -> Self {
+    pub(crate) const fn from_status(status: u16) -> Self {
         match status {
             0..400 => Self::Ok,
             400..500 => Self::ClientError,
@@ -75,7 +67,6 @@ impl Outcome {
     }
 }
 
-/// One set of handles.
 #[derive(Clone)]
 pub(crate) struct GatewayMetrics {
     requests: [[Counter; 4]; 5],
@@ -87,25 +78,24 @@ pub(crate) struct GatewayMetrics {
 }
 
 impl GatewayMetrics {
-    /// Handles of the recorder that is installed now.
+    /// Registers the metrics with the currently installed recorder.
     pub(crate) fn new() -> Self {
-        let of = |route: Route| {
-            Outcome::ALL.map(|outcome| {
+        let route_counters = |route: Route| {
+            StatusClass::ALL.map(|outcome| {
                 counter!(Metric::GatewayRequests.name(), "route" => route.label(), "class" => outcome.label())
             })
         };
         Self {
-            requests: Route::ALL.map(of),
-            in_flight: gauge!(Metric::GatewayInFlight.name()),
-            permits: gauge!(Metric::GatewayPermits.name()),
+            requests: Route::ALL.map(route_counters),
+            in_flight: gauge!(Metric::GatewayRequestsInFlight.name()),
+            permits: gauge!(Metric::GatewayPermitsInUse.name()),
             cancelled: counter!(Metric::GatewayCancelled.name()),
-            ttft_s: histogram!(Metric::GatewayTtft.name()),
-            itl_s: histogram!(Metric::GatewayItl.name()),
+            ttft_s: histogram!(Metric::GatewayTtftSeconds.name()),
+            itl_s: histogram!(Metric::GatewayItlSeconds.name()),
         }
     }
 
-    /// Counts one request that is over.
-    pub(crate) fn count(&self, route: Route, outcome: Outcome) {
+    pub(crate) fn record_request(&self, route: Route, outcome: StatusClass) {
         self.requests[route as usize][outcome as usize].increment(1);
     }
 }
@@ -116,5 +106,5 @@ impl std::fmt::Debug for GatewayMetrics {
     }
 }
 
-/// Writes the text of `/metrics`.
-pub type MetricsRender = Arc<dyn Fn() -> String + Send + Sync>;
+/// Renders the body of `/metrics`.
+pub type MetricsRenderer = Arc<dyn Fn() -> String + Send + Sync>;

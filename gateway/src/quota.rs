@@ -1,7 +1,8 @@
 //! A fixed capacity shared by tenants, with dynamic thresholds (Choudhury and Hahne, 1998).
 //!
-//! A tenant may hold a percentage of the capacity that the other tenants leave. At 50%, one greedy tenant gets half
-//! and two converge on a third each, so capacity remains for the next tenant without being partitioned in advance.
+//! A tenant may hold a percentage of the capacity that the other tenants leave. At 50%, one greedy
+//! tenant gets half and two converge on a third each, so capacity remains for the next tenant
+//! without being partitioned in advance.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ pub(crate) struct Resource {
     pub(crate) flag: &'static str,
 }
 
-/// Why a reservation was refused.
+/// Why a reservation was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(crate) enum QuotaError {
     #[error("this gateway is at its limit of {} {} (--{}); retry later", .0.capacity, .0.unit, .0.flag)]
@@ -101,7 +102,8 @@ impl Reservation {
         &self.tenant
     }
 
-    /// Changes the reserved amount. Shrinking always succeeds; an error leaves the amount unchanged.
+    /// Changes the reserved amount. Shrinking always succeeds; an error leaves the amount
+    /// unchanged.
     pub(crate) fn resize(&mut self, amount: usize) -> Result<(), QuotaError> {
         if amount <= self.amount {
             self.release(self.amount - amount);

@@ -1,9 +1,9 @@
-//! Listens, serves connections, and goes away in order.
+//! HTTP server setup, routing and graceful shutdown.
 //!
-//! On shutdown the gateway stops admitting (503) and goes on listening until the requests that are here have
-//! ended or the drain time is over; only then are connections closed.
+//! On shutdown the gateway rejects new requests with 503 and keeps listening until the in-flight
+//! requests finish or the drain timeout expires. It then closes the connections.
 
-use crate::metrics::MetricsRender;
+use crate::metrics::MetricsRenderer;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -31,91 +31,91 @@ use crate::Backend;
 use crate::ConfigError;
 use crate::GatewayConfig;
 use crate::Readiness;
-use crate::admission::Admission;
+use crate::admission::AdmissionController;
 use crate::http::connection;
 use crate::http::connection::Connections;
 use crate::ui;
-use crate::state::App;
-use crate::state::Names;
-use crate::state::REQUEST_ID;
+use crate::state::AppState;
+use crate::state::RequestContext;
+use crate::state::REQUEST_ID_HEADER;
 use crate::routes::dispatch;
-use crate::error::Fault;
-use crate::error::HttpFault;
+use crate::error::RequestError;
+use crate::error::HttpError;
 use crate::metrics::Route;
 use crate::routes::models;
 use crate::openai::request::ChatRequest;
 use crate::openai::request::CompletionRequest;
 use crate::state::tokenizer_pool::TokenizerPool;
-use crate::state::tokenizer_registry::PromptModels;
+use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::preprocess::chat_template::TemplateLimits;
 use crate::quota::Quota;
 use crate::quota::Resource;
 use crate::http::json_response;
 
 
-/// Connections that have nothing to say get this long to close once the drain is over.
-const CLOSE_MAX: Duration = Duration::from_secs(1);
-/// How often newly served models are looked for, to load their tokenizers before a request needs them.
-const WARM_EVERY: Duration = Duration::from_millis(500);
+/// Time for idle connections to close after the drain.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to check for new models and load their tokenizers.
+const PRELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why a gateway does not serve.
+/// A gateway startup error.
 #[derive(Debug, Error)]
 pub enum GatewayError {
     /// A setting is out of bounds.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The address cannot be listened on.
+    /// Binding the listener failed.
     #[error("cannot listen on {address}: {source}")]
     Bind {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// How a drain ended.
+/// The result of a graceful shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DrainReport {
-    /// Requests that were cut off because the drain time was over.
-    pub cut_off: usize,
+    /// Requests aborted at the drain timeout.
+    pub aborted: usize,
 }
 
-/// A gateway that listens and does not serve yet.
+/// A bound gateway, ready to serve.
 pub struct Gateway {
     listener: TcpListener,
     address: SocketAddr,
-    app: Arc<App>,
-    routes: fn(Arc<App>) -> Router,
+    app: Arc<AppState>,
+    routes: fn(Arc<AppState>) -> Router,
 }
 
 impl Gateway {
-    /// Checks the settings and listens. Install the metrics recorder before: handles are taken here.
+    /// Validates `config` and binds the listener. The metrics recorder must already be installed.
     pub async fn bind(
         config: GatewayConfig,
         backend: Arc<dyn Backend>,
-        metrics_render: MetricsRender,
+        render_metrics: MetricsRenderer,
     ) -> Result<Self, GatewayError> {
         config.validate()?;
         let address = config.http;
-        let bind = |source| GatewayError::Bind { address, source };
-        let listener = connection::listen(address).map_err(bind)?;
-        let address = listener.local_addr().map_err(bind)?;
-        Ok(Self { listener, address, app: app(config, backend, metrics_render), routes: router })
+        let bind_error = |source| GatewayError::Bind { address, source };
+        let listener = connection::listen(address).map_err(bind_error)?;
+        let address = listener.local_addr().map_err(bind_error)?;
+        Ok(Self { listener, address, app: build_state(config, backend, render_metrics), routes: router })
     }
 
-    /// The same for a node without the gateway role: `/health`, `/live` and `/metrics`, and nothing else.
+    /// Like [`Self::bind`], but serves only `/health`, `/live`, `/metrics` and `/ui`.
     pub async fn bind_admin(
         config: GatewayConfig,
         backend: Arc<dyn Backend>,
-        metrics_render: MetricsRender,
+        render_metrics: MetricsRenderer,
     ) -> Result<Self, GatewayError> {
-        let mut gateway = Self::bind(config, backend, metrics_render).await?;
+        let mut gateway = Self::bind(config, backend, render_metrics).await?;
         gateway.routes = admin_router;
         Ok(gateway)
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
@@ -128,99 +128,97 @@ impl Gateway {
         tokio::select! {
             () = shutdown => {}
             () = connections.accept(&listener) => {}
-            () = warm(&app) => {}
+            () = preload_tokenizers(&app) => {}
         }
         app.admission.drain();
         let drained = async {
             tokio::select! {
-                () = app.admission.idle() => {}
+                () = app.admission.wait_idle() => {}
                 () = connections.accept(&listener) => {}
             }
         };
-        let late = tokio::time::timeout(app.config.drain_max(), drained).await.is_err();
-        let cut_off = if late { app.admission.in_flight() } else { 0 };
+        let timed_out = tokio::time::timeout(app.config.drain_timeout(), drained).await.is_err();
+        let aborted = if timed_out { app.admission.in_flight() } else { 0 };
         drop(listener);
-        connections.close(if late { Duration::ZERO } else { CLOSE_MAX }).await;
-        DrainReport { cut_off }
+        connections.close(if timed_out { Duration::ZERO } else { CLOSE_TIMEOUT }).await;
+        DrainReport { aborted }
     }
 }
 
-/// Loads the tokenizers of newly served models, and forgets those of models that are gone.
-async fn warm(app: &App) {
-    let mut ticks = tokio::time::interval(WARM_EVERY);
+/// Loads the tokenizers of new models and evicts those of removed models.
+async fn preload_tokenizers(app: &AppState) {
+    let mut ticks = tokio::time::interval(PRELOAD_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let models = app.backend.models();
-        app.models.retain(&models.iter().map(|served| served.card.bundle_digest.clone()).collect());
+        app.tokenizers.retain(&models.iter().map(|served| served.card.bundle_digest.clone()).collect());
         for served in models {
-            if let Err(fault) =
-                app.with_timeout(std::time::Instant::now(), app.models.get(&*app.backend, &served.card)).await
+            if let Err(error) =
+                app.with_timeout(std::time::Instant::now(), app.tokenizers.get(&*app.backend, &served.card)).await
             {
-                tracing::debug!(model = %served.card.id, error = %fault, "a model's tokenizer is not loaded yet");
+                tracing::debug!(model = %served.card.id, error = %error, "failed to preload tokenizer");
             }
         }
     }
 }
 
-/// The parts of a gateway, without a socket.
-pub(crate) fn app(config: GatewayConfig, backend: Arc<dyn Backend>, metrics_render: MetricsRender) -> Arc<App> {
+pub(crate) fn build_state(config: GatewayConfig, backend: Arc<dyn Backend>, render_metrics: MetricsRenderer) -> Arc<AppState> {
     let pool = Arc::new(TokenizerPool::new(config.limits.tokenizer_threads));
-    Arc::new(App {
-        admission: Admission::new(&config.limits),
-        models: PromptModels::new(pool.clone(), TemplateLimits::from(&config.limits)),
+    Arc::new(AppState {
+        admission: AdmissionController::new(&config.limits),
+        tokenizers: TokenizerRegistry::new(pool.clone(), TemplateLimits::from(&config.limits)),
         pool,
         stream_buffer: Quota::new(Resource {
-            capacity: config.stream_buffer_bytes_max,
+            capacity: config.max_stream_buffer_bytes,
             unit: "bytes",
             flag: "stream-buffer-size",
         }),
         config,
         backend,
-        metrics_render,
+        render_metrics,
         version_affinity: Default::default(),
-        views: Semaphore::new(ui::VIEWS_AT_ONCE),
+        inspection_permits: Semaphore::new(ui::MAX_CONCURRENT_QUERIES),
     })
 }
 
-/// All routes.
-pub(crate) fn router(app: Arc<App>) -> Router {
+pub(crate) fn router(app: Arc<AppState>) -> Router {
     let api = Router::new()
         .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))
         .route("/v1/completions", post(dispatch::serve::<CompletionRequest>))
         .route("/v1/models", get(models::list))
-        .route("/v1/models/{*id}", get(models::one));
+        .route("/v1/models/{*id}", get(models::retrieve));
     with_admin(api, app)
 }
 
 /// The routes of a node without the gateway role.
-fn admin_router(app: Arc<App>) -> Router {
+fn admin_router(app: Arc<AppState>) -> Router {
     with_admin(Router::new(), app)
 }
 
-fn with_admin(routes: Router<Arc<App>>, app: Arc<App>) -> Router {
+fn with_admin(routes: Router<Arc<AppState>>, app: Arc<AppState>) -> Router {
     routes
         .route("/health", get(health))
         .route("/live", get(async || "ok\n"))
         .route("/metrics", get(metrics_text))
         .merge(ui::routes())
         .fallback(unknown_route)
-        .method_not_allowed_fallback(wrong_method)
-        .layer(middleware::from_fn(name_request))
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(middleware::from_fn(attach_request_context))
         .with_state(app)
 }
 
-/// Gives a request its names and its answer the header that carries them.
-async fn name_request(mut request: Request<Body>, next: Next) -> Response {
-    let names = Names::of(request.headers());
-    let echo = names.echo.clone();
-    request.extensions_mut().insert(names);
+/// Attaches the request ID and trace context, and sets `x-request-id` on the response.
+async fn attach_request_context(mut request: Request<Body>, next: Next) -> Response {
+    let context = RequestContext::from_headers(request.headers());
+    let request_id = context.response_header.clone();
+    request.extensions_mut().insert(context);
     let mut response = next.run(request).await;
-    response.headers_mut().insert(REQUEST_ID, echo);
+    response.headers_mut().insert(REQUEST_ID_HEADER, request_id);
     response
 }
 
-async fn health(State(app): State<Arc<App>>) -> Response {
+async fn health(State(app): State<Arc<AppState>>) -> Response {
     let reason = match app.backend.readiness() {
         _ if app.admission.is_draining() => "shutting down".to_owned(),
         Readiness::Ready => return "ok\n".into_response(),
@@ -229,25 +227,25 @@ async fn health(State(app): State<Arc<App>>) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
 }
 
-async fn metrics_text(State(app): State<Arc<App>>) -> Response {
-    let mut response = (app.metrics_render)().into_response();
+async fn metrics_text(State(app): State<Arc<AppState>>) -> Response {
+    let mut response = (app.render_metrics)().into_response();
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"));
     response
 }
 
-async fn unknown_route(State(app): State<Arc<App>>, request: Request<Body>) -> Response {
-    let (method, path) = shown(&request);
-    let ticket = app.admission.arrive(Route::Unknown);
-    json_response::refuse(&Fault::Http(HttpFault::UnknownRoute { method, path }), ticket)
+async fn unknown_route(State(app): State<Arc<AppState>>, request: Request<Body>) -> Response {
+    let (method, path) = method_and_path(&request);
+    let permit = app.admission.begin_request(Route::Unknown);
+    json_response::reject(&RequestError::Http(HttpError::UnknownRoute { method, path }), permit)
 }
 
-async fn wrong_method(State(app): State<Arc<App>>, request: Request<Body>) -> Response {
-    let (method, path) = shown(&request);
-    let ticket = app.admission.arrive(Route::Unknown);
-    json_response::refuse(&Fault::Http(HttpFault::Method { method, path }), ticket)
+async fn method_not_allowed(State(app): State<Arc<AppState>>, request: Request<Body>) -> Response {
+    let (method, path) = method_and_path(&request);
+    let permit = app.admission.begin_request(Route::Unknown);
+    json_response::reject(&RequestError::Http(HttpError::MethodNotAllowed { method, path }), permit)
 }
 
-fn shown(request: &Request<Body>) -> (String, String) {
-    let cut = |text: &str| text.chars().take(200).collect::<String>();
-    (cut(request.method().as_str()), cut(request.uri().path()))
+fn method_and_path(request: &Request<Body>) -> (String, String) {
+    let truncate = |text: &str| text.chars().take(200).collect::<String>();
+    (truncate(request.method().as_str()), truncate(request.uri().path()))
 }

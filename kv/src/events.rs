@@ -1,7 +1,7 @@
-//! What a worker says about its blocks, and in which order a reader may believe it.
+//! KV cache events published by workers, and in-order delivery for subscribers.
 //!
-//! [`EventCursor`] is called by the indexer with each batch of one worker as it comes; it decides what may be applied
-//! now. Never: applies an event twice, skips one, or goes back. Bounds: [`HELD_MAX`] batches held while one is missing.
+//! [`EventCursor`] deduplicates and reorders one worker's batches. On a gap it buffers up to
+//! [`MAX_BUFFERED_BATCHES`] and requests a resync from the worker's inventory.
 
 use std::collections::BTreeMap;
 
@@ -13,175 +13,176 @@ use starling_ids::WorkerId;
 
 use crate::tier::Tier;
 
-/// One change of a worker's sets of blocks: of those ready on its device, or of those on a tier below it.
+/// A change to the blocks a worker caches on its device or an offload tier.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvEvent {
-    /// Blocks became ready for reuse: a chain, each the child of the one before it.
+    /// A chain of blocks was cached on the device.
     Stored {
-        /// The block before the first one, `None` when that is a first block.
+        /// Parent of the first block; `None` at the start of a sequence.
         parent: Option<BlockHash>,
-        /// The chain.
+        /// Block hashes, each the child of the previous one.
         blocks: Vec<BlockHash>,
     },
-    /// Blocks are gone. Order does not matter; children of a removed block may stay for a while.
+    /// Blocks were evicted from the device. Their children may remain cached.
     Removed {
-        /// Which.
+        /// Block hashes, in any order.
         blocks: Vec<BlockHash>,
     },
-    /// All blocks are gone.
+    /// The device cache was cleared.
     Cleared,
-    /// Blocks were stored on a lower tier: a chain, as with [`KvEvent::Stored`], whose beginning may lie elsewhere.
-    StoredBelow {
-        /// Which tier.
+    /// A chain of blocks was stored on an offload tier. Its ancestors may be on other tiers.
+    OffloadStored {
+        /// The offload tier.
         tier: Tier,
-        /// The block before the first one, `None` when that is a first block.
+        /// Parent of the first block; `None` at the start of a sequence.
         parent: Option<BlockHash>,
-        /// The chain.
+        /// Block hashes, each the child of the previous one.
         blocks: Vec<BlockHash>,
     },
-    /// Blocks are gone from a lower tier.
-    RemovedBelow {
-        /// Which tier.
+    /// Blocks were evicted from an offload tier.
+    OffloadRemoved {
+        /// The offload tier.
         tier: Tier,
-        /// Which.
+        /// Block hashes, in any order.
         blocks: Vec<BlockHash>,
     },
-    /// All blocks are gone from a lower tier.
-    ClearedBelow {
-        /// Which tier.
+    /// An offload tier was cleared.
+    OffloadCleared {
+        /// The offload tier.
         tier: Tier,
     },
 }
 
-/// Events of one worker, numbered. `seq` is the number of the first event; the next batch starts at `seq + events.len()`.
+/// Consecutive events from one worker. The next batch starts at `seq + events.len()`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventBatch {
-    /// Whose.
+    /// The publishing worker.
     pub worker: WorkerId,
-    /// In which life; batches of an earlier one are refused.
+    /// The worker's incarnation. Batches from an earlier one are rejected.
     pub incarnation: Incarnation,
-    /// Number of the first event.
+    /// Sequence number of the first event.
     pub seq: u64,
-    /// The events.
+    /// Events in the order they occurred.
     pub events: Vec<KvEvent>,
 }
 
-/// Batches held back for one worker while an earlier one is missing; more are dropped, the resync makes up for them.
-pub const HELD_MAX: usize = 64;
+/// Maximum batches buffered behind a gap. Further batches are dropped and covered by the resync.
+pub const MAX_BUFFERED_BATCHES: usize = 64;
 
-/// What to do after a batch or an inventory came.
+/// The result of passing a batch or an inventory to an [`EventCursor`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ready {
+pub struct CursorOutput {
     /// Events to apply now, in order.
     pub events: Vec<KvEvent>,
-    /// Events missing: ask the worker for its inventory. True once per gap.
+    /// Whether to request the worker's inventory. Set once per gap.
     pub resync: bool,
-    /// Events that were known already.
+    /// Number of events dropped as duplicates.
     pub duplicates: usize,
 }
 
-/// Why a batch or an inventory is not for this cursor; nothing changed.
+/// A batch or inventory belongs to another incarnation. The cursor is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("events of incarnation {given}, the cursor is in {current}")]
+#[error("received events from incarnation {received}, expected {current}")]
 pub struct WrongIncarnation {
-    /// The life it comes from.
-    pub given: Incarnation,
-    /// The life the cursor reads.
+    /// The sender's incarnation.
+    pub received: Incarnation,
+    /// The incarnation that the cursor tracks.
     pub current: Incarnation,
 }
 
-/// How far a reader has come in the events of one life of one worker.
+/// A subscriber's position in the event stream of one worker incarnation.
 #[derive(Debug, Clone)]
 pub struct EventCursor {
     incarnation: Incarnation,
-    /// Number of the event that comes next.
-    next: u64,
-    /// Batches after a gap, by number.
-    held: BTreeMap<u64, Vec<KvEvent>>,
-    /// An inventory has been asked for and has not come.
+    next_seq: u64,
+    /// Batches received after a gap, by sequence number.
+    buffered: BTreeMap<u64, Vec<KvEvent>>,
+    /// Whether an inventory request is outstanding.
     resyncing: bool,
 }
 
 impl EventCursor {
-    /// Nothing read yet: the first event is number 0.
+    /// Creates a cursor at sequence number 0.
     #[must_use]
     pub fn new(incarnation: Incarnation) -> Self {
-        Self { incarnation, next: 0, held: BTreeMap::new(), resyncing: false }
+        Self { incarnation, next_seq: 0, buffered: BTreeMap::new(), resyncing: false }
     }
 
-    /// Number of the event that comes next: the worker's own numbering, never another.
+    /// Returns the next expected sequence number, in the worker's numbering.
     #[must_use]
-    pub fn next(&self) -> u64 {
-        self.next
+    pub fn next_seq(&self) -> u64 {
+        self.next_seq
     }
 
-    /// True while events are missing. The caller asks again when the answer does not come in its time.
+    /// Returns whether events are missing. The caller retries inventory requests that time out.
     #[must_use]
     pub fn has_gap(&self) -> bool {
-        !self.held.is_empty() || self.resyncing
+        !self.buffered.is_empty() || self.resyncing
     }
 
-    /// Takes a batch in.
-    pub fn accept(&mut self, batch: EventBatch) -> Result<Ready, WrongIncarnation> {
-        self.check(batch.incarnation)?;
-        let mut ready = Ready::default();
+    /// Accepts a batch and returns the events that can now be applied.
+    pub fn accept(&mut self, batch: EventBatch) -> Result<CursorOutput, WrongIncarnation> {
+        self.check_incarnation(batch.incarnation)?;
+        let mut output = CursorOutput::default();
         let end = batch.seq.saturating_add(batch.events.len() as u64);
-        if end <= self.next {
-            ready.duplicates = batch.events.len();
-            return Ok(ready);
+        if end <= self.next_seq {
+            output.duplicates = batch.events.len();
+            return Ok(output);
         }
-        if batch.seq > self.next {
-            ready.resync = !std::mem::replace(&mut self.resyncing, true);
-            let longer = self.held.get(&batch.seq).is_none_or(|held| held.len() < batch.events.len());
-            if longer && (self.held.len() < HELD_MAX || self.held.contains_key(&batch.seq)) {
-                self.held.insert(batch.seq, batch.events);
+        if batch.seq > self.next_seq {
+            output.resync = !std::mem::replace(&mut self.resyncing, true);
+            let longer = self.buffered.get(&batch.seq).is_none_or(|buffered| buffered.len() < batch.events.len());
+            if longer && (self.buffered.len() < MAX_BUFFERED_BATCHES || self.buffered.contains_key(&batch.seq)) {
+                self.buffered.insert(batch.seq, batch.events);
             }
-            return Ok(ready);
+            return Ok(output);
         }
-        self.take(batch.seq, batch.events, &mut ready);
-        self.drain(&mut ready);
-        // The missing one was only late: the inventory, when it comes, has nothing new.
-        self.resyncing &= !self.held.is_empty();
-        Ok(ready)
+        self.append_new(batch.seq, batch.events, &mut output);
+        self.drain(&mut output);
+        // A late batch that closes the gap makes the resync unnecessary.
+        self.resyncing &= !self.buffered.is_empty();
+        Ok(output)
     }
 
-    /// An inventory came that holds all events before `next`. `None` when the reader is further than that already and must
-    /// not apply it; else it replaces what the reader has, and the returned events follow it.
-    pub fn resynced(&mut self, incarnation: Incarnation, next: u64) -> Result<Option<Ready>, WrongIncarnation> {
-        self.check(incarnation)?;
-        if next < self.next {
+    /// Advances past an inventory that covers all events before `next_seq`.
+    ///
+    /// Returns `None` if the inventory is stale and must be discarded. Otherwise the caller
+    /// replaces its state with the inventory, then applies the returned events.
+    pub fn finish_resync(&mut self, incarnation: Incarnation, next_seq: u64) -> Result<Option<CursorOutput>, WrongIncarnation> {
+        self.check_incarnation(incarnation)?;
+        if next_seq < self.next_seq {
             return Ok(None);
         }
-        self.next = next;
-        let mut ready = Ready::default();
-        self.drain(&mut ready);
-        // What is held still waits for something that the inventory had not seen.
-        self.resyncing = !self.held.is_empty();
-        ready.resync = self.resyncing;
-        Ok(Some(ready))
+        self.next_seq = next_seq;
+        let mut output = CursorOutput::default();
+        self.drain(&mut output);
+        // Batches still buffered are behind a gap that is newer than the inventory.
+        self.resyncing = !self.buffered.is_empty();
+        output.resync = self.resyncing;
+        Ok(Some(output))
     }
 
-    fn check(&self, given: Incarnation) -> Result<(), WrongIncarnation> {
+    fn check_incarnation(&self, received: Incarnation) -> Result<(), WrongIncarnation> {
         let current = self.incarnation;
-        if given == current { Ok(()) } else { Err(WrongIncarnation { given, current }) }
+        if received == current { Ok(()) } else { Err(WrongIncarnation { received, current }) }
     }
 
-    /// Applies what is held and no longer waits.
-    fn drain(&mut self, ready: &mut Ready) {
-        while let Some(entry) = self.held.first_entry() {
-            if *entry.key() > self.next {
+    /// Emits buffered batches up to the next gap.
+    fn drain(&mut self, output: &mut CursorOutput) {
+        while let Some(entry) = self.buffered.first_entry() {
+            if *entry.key() > self.next_seq {
                 break;
             }
             let (seq, events) = entry.remove_entry();
-            self.take(seq, events, ready);
+            self.append_new(seq, events, output);
         }
     }
 
-    /// Events that begin at or before `next`: those known already are skipped.
-    fn take(&mut self, seq: u64, mut events: Vec<KvEvent>, ready: &mut Ready) {
-        let known = usize::try_from(self.next.saturating_sub(seq)).unwrap_or(usize::MAX).min(events.len());
-        ready.duplicates += known;
-        self.next += (events.len() - known) as u64;
-        ready.events.extend(events.drain(known..));
+    /// Emits a batch that starts at or before `next_seq`, skipping duplicates.
+    fn append_new(&mut self, seq: u64, mut events: Vec<KvEvent>, output: &mut CursorOutput) {
+        let duplicates = usize::try_from(self.next_seq.saturating_sub(seq)).unwrap_or(usize::MAX).min(events.len());
+        output.duplicates += duplicates;
+        self.next_seq += (events.len() - duplicates) as u64;
+        output.events.extend(events.drain(duplicates..));
     }
 }

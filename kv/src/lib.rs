@@ -1,6 +1,6 @@
 //! KV cache management: block hashes, events, prefix index, block pool, layouts and offloading.
 //!
-//! What decides is pure: no I/O, no clock, no threads. A file that acts says so in its first line (`Shell:`).
+//! Only the `offload` module performs I/O or spawns threads.
 
 mod tier;
 pub mod engine_events;

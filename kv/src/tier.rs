@@ -3,19 +3,19 @@
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Where a worker keeps a block. An earlier one is faster.
+/// A storage tier for KV blocks, ordered fastest first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Tier {
-    /// In the memory that the engine computes in.
+    /// The memory that the engine computes in.
     #[default]
     Device,
-    /// In the host's memory.
+    /// Host memory.
     Host,
-    /// On a disk.
+    /// Disk storage.
     Disk,
 }
 
 impl Tier {
-    /// All of them, fastest first.
+    /// All tiers, fastest first.
     pub const ALL: [Self; 3] = [Self::Device, Self::Host, Self::Disk];
 }

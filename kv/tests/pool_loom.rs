@@ -1,9 +1,8 @@
-//! Every interleaving of threads that give blocks back to a pool and the one that owns it.
+//! Loom model check of the block pool's release queue.
 //!
-//! The module of the product is compiled here a second time, with loom's lock and flag in place of the standard library's:
-//! what is run through is its own source.
+//! The production source file is compiled here against loom's synchronization primitives.
 
-#![allow(unreachable_pub, reason = "the product's module is public, this program is not")]
+#![allow(unreachable_pub, reason = "the included module is public in the library but not in this test")]
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use starling_kv::pool::BlockSlot;
 #[path = "../src/pool/release_queue.rs"]
 mod release_queue;
 
-/// What the module takes from the pool's.
+/// Loom replacement for `pool::sync`.
 mod sync {
     pub(crate) use std::sync::PoisonError;
 
@@ -25,66 +24,64 @@ mod sync {
     pub(crate) use loom::sync::atomic::Ordering;
 }
 
-use release_queue::ReturnBin;
+use release_queue::ReleaseQueue;
 
-/// A lent block, as the guards of the product: its drop gives it back.
-struct Pin {
+/// Releases its slots on drop, like the production guards.
+struct PinGuard {
     slots: Vec<BlockSlot>,
-    bin: Arc<ReturnBin>,
+    queue: Arc<ReleaseQueue>,
     wake: Arc<Notify>,
 }
 
-impl Drop for Pin {
+impl Drop for PinGuard {
     fn drop(&mut self) {
-        self.bin.push(&self.slots, || self.wake.notify());
+        self.queue.push(&self.slots, || self.wake.notify());
     }
 }
 
-fn count(into: &mut BTreeMap<u32, u32>, slots: Vec<BlockSlot>) {
+fn count(counts: &mut BTreeMap<u32, u32>, slots: Vec<BlockSlot>) {
     for slot in slots {
-        *into.entry(slot.0).or_default() += 1;
+        *counts.entry(slot.0).or_default() += 1;
     }
 }
 
-/// Guards dropped on two threads while the owner looks: each pin comes back once, whoever was first.
 #[test]
-fn every_pin_comes_back_once_whatever_the_order() {
+fn concurrent_releases_are_delivered_exactly_once() {
     loom::model(|| {
-        let (bin, wake) = (Arc::new(ReturnBin::default()), Arc::new(Notify::new()));
-        let pin = |slots: &[u32]| Pin {
+        let (queue, wake) = (Arc::new(ReleaseQueue::default()), Arc::new(Notify::new()));
+        let pin = |slots: &[u32]| PinGuard {
             slots: slots.iter().copied().map(BlockSlot).collect(),
-            bin: bin.clone(),
+            queue: queue.clone(),
             wake: wake.clone(),
         };
         // Block 7 is pinned by both, and 9 twice by one.
         let pins = [pin(&[1, 7]), pin(&[7, 9, 9])];
         let threads = pins.map(|pin| thread::spawn(move || drop(pin)));
-        let mut back = BTreeMap::new();
-        count(&mut back, bin.take());
+        let mut released = BTreeMap::new();
+        count(&mut released, queue.take());
         for thread in threads {
             thread.join().expect("ended");
         }
-        count(&mut back, bin.take());
-        assert_eq!(back, BTreeMap::from([(1, 1), (7, 2), (9, 2)]));
-        assert!(bin.take().is_empty(), "once");
+        count(&mut released, queue.take());
+        assert_eq!(released, BTreeMap::from([(1, 1), (7, 2), (9, 2)]));
+        assert!(queue.take().is_empty(), "no slot is delivered twice");
     });
 }
 
-/// The owner sleeps until it is woken, then looks: it never sleeps on while a block lies there.
 #[test]
-fn whoever_is_woken_by_a_pin_finds_it() {
+fn release_never_loses_a_wakeup() {
     loom::model(|| {
-        let (bin, wake) = (Arc::new(ReturnBin::default()), Arc::new(Notify::new()));
-        let pin = Pin { slots: vec![BlockSlot(3)], bin: bin.clone(), wake: wake.clone() };
-        let other = thread::spawn(move || drop(pin));
-        // It looks before it sleeps, like the engine's thread at the end of a turn.
-        let mut back = bin.take();
-        while back.is_empty() {
-            // May come back without a reason, as every wait; one that never came back would be reported as a deadlock.
+        let (queue, wake) = (Arc::new(ReleaseQueue::default()), Arc::new(Notify::new()));
+        let pin = PinGuard { slots: vec![BlockSlot(3)], queue: queue.clone(), wake: wake.clone() };
+        let releaser = thread::spawn(move || drop(pin));
+        // Poll before sleeping, as the engine thread does after each step.
+        let mut released = queue.take();
+        while released.is_empty() {
+            // Wake-ups may be spurious. Loom reports a lost one as a deadlock.
             wake.wait();
-            back = bin.take();
+            released = queue.take();
         }
-        assert_eq!(back, [BlockSlot(3)]);
-        other.join().expect("ended");
+        assert_eq!(released, [BlockSlot(3)]);
+        releaser.join().expect("ended");
     });
 }

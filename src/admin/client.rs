@@ -1,6 +1,4 @@
-//! Asks a node one question over a link, with the key but without joining.
-//!
-//! Called by the inspection verbs.
+//! Admin RPC client. Authenticates with the cluster key but does not join the cluster.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,47 +8,47 @@ use std::time::Instant;
 use bytes::Bytes;
 use starling_cluster::security::KeyRing;
 use starling_cluster::transport::link::ControlClient;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use thiserror::Error;
 
-/// Why there is no answer, by who must act.
+/// An error from an admin call.
 #[derive(Debug, Error)]
-pub enum AskError {
-    /// The key file cannot be used.
+pub enum AdminError {
+    /// The key file is unreadable or invalid.
     #[error("{0}")]
     Key(String),
-    /// Nobody answered, or not with this key.
+    /// The node is unavailable, timed out or does not accept the key.
     #[error("{0}")]
     Unreachable(String),
-    /// The node answered no.
+    /// The node returned an error.
     #[error("{0}")]
-    Refused(Fault),
+    Rejected(RpcError),
 }
 
-/// Asks the node at `address` (`host:port`) to do `op`; the answer comes within `limit` or not at all.
-pub async fn ask(address: &str, key_file: &Path, op: &str, body: Vec<u8>, limit: Duration) -> Result<Bytes, AskError> {
-    let keys = KeyRing::load(key_file).map_err(|error| AskError::Key(error.to_string()))?;
-    let begun = Instant::now();
-    let connecting = tokio::time::timeout(limit, connect(address, &keys));
-    let client = connecting.await.map_err(|_| AskError::Unreachable("no connection in time".to_owned()))??;
-    let left = limit.saturating_sub(begun.elapsed());
-    client.call(op, Bytes::from(body), left).await.map_err(|fault| match fault.kind {
-        FaultKind::DeadlineExceeded | FaultKind::Unavailable => AskError::Unreachable(fault.message),
-        _ => AskError::Refused(fault),
+/// Calls `op` on the node at `address` (`host:port`). The timeout includes connecting.
+pub async fn call(address: &str, key_file: &Path, op: &str, body: Vec<u8>, timeout: Duration) -> Result<Bytes, AdminError> {
+    let keys = KeyRing::load(key_file).map_err(|error| AdminError::Key(error.to_string()))?;
+    let started = Instant::now();
+    let connecting = tokio::time::timeout(timeout, connect(address, &keys));
+    let client = connecting.await.map_err(|_| AdminError::Unreachable("connection timed out".to_owned()))??;
+    let remaining = timeout.saturating_sub(started.elapsed());
+    client.call(op, Bytes::from(body), remaining).await.map_err(|error| match error.kind {
+        RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => AdminError::Unreachable(error.message),
+        _ => AdminError::Rejected(error),
     })
 }
 
-/// A link to the first address of the name that answers.
-async fn connect(address: &str, keys: &KeyRing) -> Result<ControlClient, AskError> {
-    let found = tokio::net::lookup_host(address).await;
-    let found: Vec<SocketAddr> = found.map_err(|error| AskError::Unreachable(error.to_string()))?.collect();
-    let mut reason = "the name has no address".to_owned();
-    for address in found {
+/// Resolves `address` and tries each result in order.
+async fn connect(address: &str, keys: &KeyRing) -> Result<ControlClient, AdminError> {
+    let resolved = tokio::net::lookup_host(address).await;
+    let resolved: Vec<SocketAddr> = resolved.map_err(|error| AdminError::Unreachable(error.to_string()))?.collect();
+    let mut reason = "host name resolved to no addresses".to_owned();
+    for address in resolved {
         match ControlClient::connect(address, keys).await {
             Ok(client) => return Ok(client),
             Err(error) => reason = error.to_string(),
         }
     }
-    Err(AskError::Unreachable(reason))
+    Err(AdminError::Unreachable(reason))
 }

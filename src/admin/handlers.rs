@@ -1,7 +1,7 @@
-//! A running node's answers to the command line.
+//! Admin RPC handlers.
 //!
-//! Called once at start. Bounds: asking members runs [`MEMBERS_AT_ONCE`] at a time, each within
-//! [`MEMBER_ANSWERS_WITHIN`]; who does not answer is named, not waited for.
+//! Cluster-wide queries fan out to at most [`MAX_CONCURRENT_CALLS`] nodes at a time. Nodes that
+//! fail or exceed [`CALL_TIMEOUT`] are listed alongside the partial result.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,32 +12,32 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_actors::kv_cache_stats::CacheRow;
+use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::client::ClusterClient;
-use starling_actors::planner::status::PlanRow;
+use starling_actors::planner::status::ModelScalingStatus;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_engine::simulated::faults::Fault as EngineFault;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_engine::simulated::faults::InjectedFault as EngineFault;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
-use starling_protocol::decision::Receipt;
-use starling_protocol::disagg::Role;
+use starling_protocol::decision::DecisionRecord;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints::OP_CACHES;
-use starling_protocol::endpoints::OP_NEWEST;
+use starling_protocol::endpoints::OP_RECENT_DECISIONS;
 use starling_protocol::endpoints::OP_PLAN;
-use starling_protocol::endpoints::OP_RECEIPTS;
+use starling_protocol::endpoints::OP_EXPLAIN;
 
 use super::op;
 use super::responses::ActorRow;
-use super::responses::Caches;
-use super::responses::ClusterActors;
-use super::responses::Missing;
-use super::responses::Plans;
+use super::responses::CachesResponse;
+use super::responses::ActorsResponse;
+use super::responses::NodeFailure;
+use super::responses::PlansResponse;
 use super::responses::RequestRow;
-use super::responses::Requests;
-use super::responses::Why;
+use super::responses::RequestsResponse;
+use super::responses::ExplainResponse;
 use super::responses::actor_rows;
 use super::responses::instance_rows;
 use super::responses::node_rows;
@@ -46,181 +46,175 @@ use starling_actors::worker::commands;
 use starling_actors::worker::commands::WorkerCommand;
 use starling_ids::WorkerId;
 
-const MEMBERS_AT_ONCE: usize = 16;
-const MEMBER_ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_CALLS: usize = 16;
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Answer = BoxFuture<'static, Result<Bytes, Fault>>;
+type ResponseFuture = BoxFuture<'static, Result<Bytes, RpcError>>;
 
-/// Registers every operation at the mesh.
+/// Registers all admin operations on the mesh.
 pub fn serve(mesh: &Mesh, client: ClusterClient) {
-    answer(mesh, op::NODES, |mesh, _| {
-        Box::pin(async move { encode(&node_rows(&mesh.snapshot(), mesh.node(), mesh.rival())) })
+    register(mesh, op::NODES, |mesh, _| {
+        Box::pin(async move { encode(&node_rows(&mesh.snapshot(), mesh.node(), mesh.conflicting_address())) })
     });
-    answer(mesh, op::INSTANCES, move |mesh, _| {
+    register(mesh, op::INSTANCES, move |mesh, _| {
         Box::pin(std::future::ready(encode(&instance_rows(&mesh.snapshot(), &client.catalog()))))
     });
-    answer(mesh, op::ACTORS_LOCAL, |mesh, _| Box::pin(async move { encode(&local_actors(&mesh)) }));
-    answer(mesh, op::ACTORS, |mesh, _| Box::pin(async move { encode(&all_actors(&mesh).await) }));
-    answer(mesh, op::CACHES, |mesh, _| Box::pin(async move { encode(&caches(&mesh).await) }));
-    answer(mesh, op::PLAN, |mesh, _| Box::pin(async move { encode(&plans(&mesh).await) }));
-    answer(mesh, op::WHY, |mesh, body| Box::pin(async move { encode(&why(&mesh, body).await) }));
-    answer(mesh, op::REQUESTS, |mesh, body| {
+    register(mesh, op::ACTORS_LOCAL, |mesh, _| Box::pin(async move { encode(&local_actors(&mesh)) }));
+    register(mesh, op::ACTORS, |mesh, _| Box::pin(async move { encode(&collect_actors(&mesh).await) }));
+    register(mesh, op::CACHES, |mesh, _| Box::pin(async move { encode(&collect_caches(&mesh).await) }));
+    register(mesh, op::PLAN, |mesh, _| Box::pin(async move { encode(&collect_plans(&mesh).await) }));
+    register(mesh, op::WHY, |mesh, body| Box::pin(async move { encode(&explain_request(&mesh, body).await) }));
+    register(mesh, op::REQUESTS, |mesh, body| {
         Box::pin(async move {
             let count: u32 = rmp_serde::from_slice(&body)
-                .map_err(|_| Fault::new(FaultKind::Invalid, "the body must be a number of requests"))?;
-            encode(&requests(&mesh, count).await?)
+                .map_err(|_| RpcError::new(RpcErrorKind::Invalid, "the body must be a number of requests"))?;
+            encode(&recent_requests(&mesh, count).await?)
         })
     });
-    answer(mesh, op::ROLE, |mesh, body| Box::pin(async move { set_role(&mesh, &body).await }));
-    answer(mesh, op::DRAIN, |mesh, body| Box::pin(async move { set_drain(&mesh, &body).await }));
-    answer(mesh, op::FAULT, |mesh, body| Box::pin(async move { set_fault(&mesh, &body).await }));
-    answer(mesh, op::KEYS, |mesh, body| Box::pin(async move { super::key_rotation::answer(&mesh, &body).await }));
-    answer(mesh, op::PANIC, |mesh, body| {
+    register(mesh, op::ROLE, |mesh, body| Box::pin(async move { set_role(&mesh, &body).await }));
+    register(mesh, op::DRAIN, |mesh, body| Box::pin(async move { drain_worker(&mesh, &body).await }));
+    register(mesh, op::FAULT, |mesh, body| Box::pin(async move { set_fault(&mesh, &body).await }));
+    register(mesh, op::KEYS, |mesh, body| Box::pin(async move { super::key_rotation::handle(&mesh, &body).await }));
+    register(mesh, op::PANIC, |mesh, body| {
         Box::pin(async move {
             let path: String = rmp_serde::from_slice(&body)
-                .map_err(|_| Fault::new(FaultKind::Invalid, "the body must be the path of an actor"))?;
-            tracing::warn!(%path, "a panic was asked for");
-            encode(&mesh.book().inject_panic(&path).await)
+                .map_err(|_| RpcError::new(RpcErrorKind::Invalid, "the body must be the path of an actor"))?;
+            tracing::warn!(%path, "injecting actor panic on admin request");
+            encode(&mesh.actor_registry().inject_panic(&path).await)
         })
     });
 }
 
-/// Registers one operation.
-fn answer(mesh: &Mesh, op: &'static str, handler: impl Fn(Mesh, Bytes) -> Answer + Send + Sync + 'static) {
-    let own = mesh.clone();
-    mesh.serve_op(op, Arc::new(move |_from: NodeId, body: Bytes| handler(own.clone(), body)));
+fn register(mesh: &Mesh, op: &'static str, handler: impl Fn(Mesh, Bytes) -> ResponseFuture + Send + Sync + 'static) {
+    let handler_mesh = mesh.clone();
+    mesh.serve_op(op, Arc::new(move |_from: NodeId, body: Bytes| handler(handler_mesh.clone(), body)));
 }
 
-pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
+pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     let bytes = rmp_serde::to_vec_named(value);
-    bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+    bytes.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }
 
 fn local_actors(mesh: &Mesh) -> Vec<ActorRow> {
-    actor_rows(mesh.node(), &mesh.book().snapshot())
+    actor_rows(mesh.node(), &mesh.actor_registry().snapshot())
 }
 
-/// Asks every other member; sorted by node and path.
-pub(super) async fn all_actors(mesh: &Mesh) -> ClusterActors {
+/// Lists the actors of all nodes, sorted by node and path.
+pub(super) async fn collect_actors(mesh: &Mesh) -> ActorsResponse {
     let members = mesh.snapshot().nodes.iter().map(|view| view.record.node.clone()).collect::<BTreeSet<NodeId>>();
-    let others = members.into_iter().filter(|node| node != mesh.node()).collect();
-    let (answers, missing) = gather::<Vec<ActorRow>>(mesh, others, op::ACTORS_LOCAL, Bytes::new()).await;
+    let peers = members.into_iter().filter(|node| node != mesh.node()).collect();
+    let (responses, missing) = fan_out::<Vec<ActorRow>>(mesh, peers, op::ACTORS_LOCAL, Bytes::new()).await;
     let mut actors = local_actors(mesh);
-    actors.extend(answers.into_iter().flat_map(|(_, rows)| rows));
+    actors.extend(responses.into_iter().flat_map(|(_, rows)| rows));
     actors.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
-    ClusterActors { actors, missing }
+    ActorsResponse { actors, missing }
 }
 
-/// Asks every node with workers for their caches; a worker's own rows keep their order.
-pub(super) async fn caches(mesh: &Mesh) -> Caches {
-    let nodes = with(mesh, InstanceKind::Worker);
-    let (answers, missing) = gather::<Vec<CacheRow>>(mesh, nodes, OP_CACHES, Bytes::new()).await;
-    let mut caches: Vec<CacheRow> = answers.into_iter().flat_map(|(_, rows)| rows).collect();
+/// Collects KV cache statistics. The stable sort preserves each worker's tier order.
+pub(super) async fn collect_caches(mesh: &Mesh) -> CachesResponse {
+    let nodes = nodes_hosting(mesh, InstanceKind::Worker);
+    let (responses, missing) = fan_out::<Vec<CacheTierStats>>(mesh, nodes, OP_CACHES, Bytes::new()).await;
+    let mut caches: Vec<CacheTierStats> = responses.into_iter().flat_map(|(_, rows)| rows).collect();
     caches.sort_by(|a, b| a.worker.cmp(&b.worker));
-    Caches { caches, missing }
+    CachesResponse { caches, missing }
 }
 
-/// Asks every router what its planner says.
-pub(super) async fn plans(mesh: &Mesh) -> Plans {
-    let nodes = with(mesh, InstanceKind::Router);
-    let (answers, missing) = gather::<Vec<PlanRow>>(mesh, nodes, OP_PLAN, Bytes::new()).await;
-    let mut plans: Vec<PlanRow> = answers.into_iter().flat_map(|(_, rows)| rows).collect();
+pub(super) async fn collect_plans(mesh: &Mesh) -> PlansResponse {
+    let nodes = nodes_hosting(mesh, InstanceKind::Router);
+    let (responses, missing) = fan_out::<Vec<ModelScalingStatus>>(mesh, nodes, OP_PLAN, Bytes::new()).await;
+    let mut plans: Vec<ModelScalingStatus> = responses.into_iter().flat_map(|(_, rows)| rows).collect();
     plans.sort_by(|a, b| (&a.model, &a.leader).cmp(&(&b.model, &b.leader)));
-    Plans { plans, missing }
+    PlansResponse { plans, missing }
 }
 
-/// Asks every router for its decisions about a request.
-pub(super) async fn why(mesh: &Mesh, request: Bytes) -> Why {
-    let nodes = with(mesh, InstanceKind::Router);
-    let (answers, missing) = gather::<Vec<Receipt>>(mesh, nodes, OP_RECEIPTS, request).await;
-    let named = |(router, receipts): (NodeId, Vec<Receipt>)| {
-        receipts.into_iter().map(|receipt| (router.to_string(), receipt)).collect::<Vec<_>>()
+/// Collects a request's decision records from all routers.
+pub(super) async fn explain_request(mesh: &Mesh, request: Bytes) -> ExplainResponse {
+    let nodes = nodes_hosting(mesh, InstanceKind::Router);
+    let (responses, missing) = fan_out::<Vec<DecisionRecord>>(mesh, nodes, OP_EXPLAIN, request).await;
+    let with_router = |(router, records): (NodeId, Vec<DecisionRecord>)| {
+        records.into_iter().map(|record| (router.to_string(), record)).collect::<Vec<_>>()
     };
-    Why { receipts: answers.into_iter().flat_map(named).collect(), missing }
+    ExplainResponse { receipts: responses.into_iter().flat_map(with_router).collect(), missing }
 }
 
-/// Asks every router for its newest decisions, and merges them.
-pub(super) async fn requests(mesh: &Mesh, count: u32) -> Result<Requests, Fault> {
-    let nodes = with(mesh, InstanceKind::Router);
-    let (answers, missing) = gather::<Vec<Newest>>(mesh, nodes, OP_NEWEST, encode(&count)?).await;
-    let named = |(router, newest): (NodeId, Vec<Newest>)| {
-        newest.into_iter().map(|(model, ago, receipt)| request_row(&router, &model, ago, &receipt)).collect::<Vec<_>>()
+/// Merges the latest `count` decisions across routers, newest first.
+pub(super) async fn recent_requests(mesh: &Mesh, count: u32) -> Result<RequestsResponse, RpcError> {
+    let nodes = nodes_hosting(mesh, InstanceKind::Router);
+    let (responses, missing) = fan_out::<Vec<RecentDecision>>(mesh, nodes, OP_RECENT_DECISIONS, encode(&count)?).await;
+    let with_router = |(router, recent): (NodeId, Vec<RecentDecision>)| {
+        recent.into_iter().map(|(model, age, record)| request_row(&router, &model, age, &record)).collect::<Vec<_>>()
     };
-    let mut requests: Vec<RequestRow> = answers.into_iter().flat_map(named).collect();
+    let mut requests: Vec<RequestRow> = responses.into_iter().flat_map(with_router).collect();
     requests.sort_by(|a, b| a.ago_ms.total_cmp(&b.ago_ms));
     requests.truncate(usize::try_from(count).unwrap_or(usize::MAX));
-    Ok(Requests { requests, missing })
+    Ok(RequestsResponse { requests, missing })
 }
 
-/// A decision with its model, and how long ago it was taken.
-type Newest = (ModelId, Duration, Receipt);
+/// Model, age and record of a routing decision.
+type RecentDecision = (ModelId, Duration, DecisionRecord);
 
-/// The nodes that offer such an instance.
-fn with(mesh: &Mesh, kind: InstanceKind) -> BTreeSet<NodeId> {
+fn nodes_hosting(mesh: &Mesh, kind: InstanceKind) -> BTreeSet<NodeId> {
     mesh.snapshot().instances(kind).map(|(view, _)| view.record.node.clone()).collect()
 }
 
-/// Asks nodes the same question; what they say, and who says nothing, sorted by node.
-async fn gather<T: DeserializeOwned>(
+/// Calls `op` on all `nodes`. Returns the responses and the failures, each sorted by node.
+async fn fan_out<T: DeserializeOwned>(
     mesh: &Mesh,
     nodes: BTreeSet<NodeId>,
     op: &str,
     body: Bytes,
-) -> (Vec<(NodeId, T)>, Vec<Missing>) {
-    let ask = |node: NodeId| {
+) -> (Vec<(NodeId, T)>, Vec<NodeFailure>) {
+    let call_node = |node: NodeId| {
         let (mesh, op, body) = (mesh.clone(), op.to_owned(), body.clone());
         async move {
-            let answer = mesh.call(&node, &op, body, MEMBER_ANSWERS_WITHIN).await.and_then(|bytes| {
-                rmp_serde::from_slice(&bytes).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+            let response = mesh.call(&node, &op, body, CALL_TIMEOUT).await.and_then(|bytes| {
+                rmp_serde::from_slice(&bytes).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
             });
-            match answer {
-                Ok(told) => Ok((node, told)),
-                Err(fault) => Err(Missing { node: node.to_string(), reason: fault.to_string() }),
+            match response {
+                Ok(value) => Ok((node, value)),
+                Err(error) => Err(NodeFailure { node: node.to_string(), reason: error.to_string() }),
             }
         }
     };
-    let answers: Vec<_> =
-        futures::stream::iter(nodes.into_iter().map(ask)).buffer_unordered(MEMBERS_AT_ONCE).collect().await;
-    let (mut told, mut missing) = (Vec::new(), Vec::new());
-    for answer in answers {
-        match answer {
-            Ok(one) => told.push(one),
-            Err(one) => missing.push(one),
+    let responses: Vec<_> =
+        futures::stream::iter(nodes.into_iter().map(call_node)).buffer_unordered(MAX_CONCURRENT_CALLS).collect().await;
+    let (mut successes, mut missing) = (Vec::new(), Vec::new());
+    for response in responses {
+        match response {
+            Ok(success) => successes.push(success),
+            Err(failure) => missing.push(failure),
         }
     }
-    told.sort_by(|(a, _), (b, _)| a.cmp(b));
+    successes.sort_by(|(a, _), (b, _)| a.cmp(b));
     missing.sort_by(|a, b| a.node.cmp(&b.node));
-    (told, missing)
+    (successes, missing)
 }
 
-/// Hands a change of role to the worker's node.
-async fn set_role(mesh: &Mesh, body: &[u8]) -> Result<Bytes, Fault> {
-    let before: Role = tell_worker(commands::set_role(mesh), body).await?;
-    encode(&before)
+async fn set_role(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
+    let previous: WorkerRole = forward_to_worker(commands::set_role(mesh), body).await?;
+    encode(&previous)
 }
 
-/// Hands a drain to the worker's node.
-async fn set_drain(mesh: &Mesh, body: &[u8]) -> Result<Bytes, Fault> {
-    let in_flight: u64 = tell_worker(commands::drain(mesh), body).await?;
+async fn drain_worker(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
+    let in_flight: u64 = forward_to_worker(commands::drain(mesh), body).await?;
     encode(&in_flight)
 }
 
-/// Hands a fault on command to the worker's node.
-async fn set_fault(mesh: &Mesh, body: &[u8]) -> Result<Bytes, Fault> {
-    let before: EngineFault = tell_worker(commands::inject_fault(mesh), body).await?;
-    encode(&before)
+async fn set_fault(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
+    let previous: EngineFault = forward_to_worker(commands::inject_fault(mesh), body).await?;
+    encode(&previous)
 }
 
-/// Hands `(worker as NODE/INDEX, something)` to that worker's node as `(index, something)`; its answer.
-async fn tell_worker<T, A>(command: WorkerCommand<T, A>, body: &[u8]) -> Result<A, Fault>
+/// Forwards `("NODE/INDEX", argument)` to the worker's node as `(index, argument)`.
+async fn forward_to_worker<T, A>(command: WorkerCommand<T, A>, body: &[u8]) -> Result<A, RpcError>
 where
     T: Serialize + DeserializeOwned,
     A: DeserializeOwned + Send + 'static,
 {
-    let invalid = |reason: String| Fault::new(FaultKind::Invalid, reason);
-    let (worker, what): (String, T) = rmp_serde::from_slice(body).map_err(|error| invalid(error.to_string()))?;
+    let invalid = |reason: String| RpcError::new(RpcErrorKind::Invalid, reason);
+    let (worker, argument): (String, T) = rmp_serde::from_slice(body).map_err(|error| invalid(error.to_string()))?;
     let parts = worker.rsplit_once('/').and_then(|(node, index)| Some((NodeId::new(node).ok()?, index.parse().ok()?)));
-    let form = || invalid(format!("`{worker}` is no worker; write NODE/INDEX, for example host-a/0"));
-    let (node, index): (NodeId, u16) = parts.ok_or_else(form)?;
-    commands::send(command, &WorkerId { node, index }, what, MEMBER_ANSWERS_WITHIN).await
+    let invalid_worker = || invalid(format!("invalid worker `{worker}`: expected NODE/INDEX, for example host-a/0"));
+    let (node, index): (NodeId, u16) = parts.ok_or_else(invalid_worker)?;
+    commands::send(command, &WorkerId { node, index }, argument, CALL_TIMEOUT).await
 }

@@ -1,99 +1,101 @@
-//! `starling keys` as a node answers it: a step of a roll through the whole cluster, or what everybody holds.
+//! Admin handler for listing and rotating cluster keys.
 //!
-//! Called by [`super::handlers`]. Answers carry key ids alone; a key itself comes only with [`KeysAsk::Add`], inside TLS.
+//! Responses contain only key IDs. Key material appears only in [`KeysRequest::Add`], which is sent
+//! over TLS.
 
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::Serialize;
-use starling_cluster::key_rotation::NodeRing;
-use starling_cluster::key_rotation::RollError;
-use starling_cluster::key_rotation::Rolled;
+use starling_cluster::key_rotation::NodeKeyStatus;
+use starling_cluster::key_rotation::RotationError;
+use starling_cluster::key_rotation::RotationReport;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::KeyRing;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-/// What is asked.
+/// A cluster-wide key operation.
 #[derive(Serialize, Deserialize)]
-pub enum KeysAsk {
-    /// What does everybody hold?
+pub enum KeysRequest {
+    /// Lists every node's key ring.
     List,
-    /// Accept one more key: the text of a key file, or a new one.
+    /// Adds a key from the contents of a key file, or generates one if `None`.
     Add(Option<String>),
-    /// Seal with this key.
+    /// Promotes the key with this ID to primary.
     Use(String),
-    /// Accept this key no more.
+    /// Revokes the key with this ID.
     Remove(String),
 }
 
-/// One member's ring.
+/// One node's key ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRow {
-    /// Its name.
+    /// Node name.
     pub node: String,
-    /// Version and ids before, the primary marked with `*`; nothing when it did not say.
+    /// Ring version and key IDs before the operation, with `*` marking the primary. `None` if the
+    /// node did not respond.
     pub before: Option<String>,
-    /// The same now.
+    /// The ring after the operation, in the same format.
     pub after: Option<String>,
-    /// Id of the key it seals with.
+    /// ID of the key used for outgoing traffic.
     pub primary: Option<String>,
-    /// Ids of all keys it accepts, the primary first.
+    /// IDs of all accepted keys, primary first.
     pub keys: Vec<String>,
-    /// Rises with each change.
+    /// Ring version, which increases with every change.
     pub version: Option<u64>,
-    /// `ok`, or what is wrong.
+    /// `ok` or an error message.
     pub result: String,
 }
 
-/// The answer.
+/// The result of a [`KeysRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeysTold {
-    /// Id of the key that the step was about.
+pub struct KeysResponse {
+    /// ID of the affected key. `None` for a listing.
     pub key: Option<String>,
-    /// Sorted by node.
+    /// Per-node results, sorted by name.
     pub nodes: Vec<KeyRow>,
 }
 
-impl KeysTold {
-    /// Nodes that have not taken the step.
+impl KeysResponse {
+    /// Returns the nodes on which the operation failed.
     #[must_use]
-    pub fn failed(&self) -> Vec<&str> {
+    pub fn failed_nodes(&self) -> Vec<&str> {
         self.nodes.iter().filter(|row| row.result != OK).map(|row| row.node.as_str()).collect()
     }
 }
 
 const OK: &str = "ok";
 
-pub(super) async fn answer(mesh: &Mesh, body: &[u8]) -> Result<Bytes, Fault> {
-    let invalid = |reason: String| Fault::new(FaultKind::Invalid, reason);
-    let ask: KeysAsk = rmp_serde::from_slice(body).map_err(|_| invalid("not a question about keys".to_owned()))?;
-    let id = |text: &str| text.parse().map_err(|error| invalid(format!("{text:?}: {error}")));
+pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<Bytes, RpcError> {
+    let invalid = |reason: String| RpcError::new(RpcErrorKind::Invalid, reason);
+    let request: KeysRequest = rmp_serde::from_slice(body).map_err(|_| invalid("malformed keys request".to_owned()))?;
+    let parse_id = |text: &str| text.parse().map_err(|error| invalid(format!("{text:?}: {error}")));
     let keys = mesh.keys();
-    let told = match ask {
-        KeysAsk::List => KeysTold { key: None, nodes: keys.list().await.iter().map(row).collect() },
-        KeysAsk::Add(None) => told(keys.add(None).await)?,
-        KeysAsk::Add(Some(text)) => {
-            let ring = KeyRing::from_text(text).map_err(|error| invalid(format!("the file is {error}")))?;
-            told(keys.add(Some(ring.primary().clone())).await)?
+    let response = match request {
+        KeysRequest::List => KeysResponse { key: None, nodes: keys.list().await.iter().map(key_row).collect() },
+        KeysRequest::Add(None) => rotation_response(keys.add(None).await)?,
+        KeysRequest::Add(Some(text)) => {
+            let ring = KeyRing::from_text(text).map_err(|error| invalid(format!("invalid key file: {error}")))?;
+            rotation_response(keys.add(Some(ring.primary().clone())).await)?
         }
-        KeysAsk::Use(key) => told(keys.promote(id(&key)?).await)?,
-        KeysAsk::Remove(key) => told(keys.remove(id(&key)?).await)?,
+        KeysRequest::Use(key) => rotation_response(keys.promote(parse_id(&key)?).await)?,
+        KeysRequest::Remove(key) => rotation_response(keys.remove(parse_id(&key)?).await)?,
     };
-    super::handlers::encode(&told)
+    super::handlers::encode(&response)
 }
 
-fn told(rolled: Result<Rolled, RollError>) -> Result<KeysTold, Fault> {
-    let rolled = rolled.map_err(|error| {
+fn rotation_response(rotation: Result<RotationReport, RotationError>) -> Result<KeysResponse, RpcError> {
+    let rotation = rotation.map_err(|error| {
         let kind = match error {
-            RollError::Silent { .. } | RollError::Failed(_) => FaultKind::Unavailable,
-            _ => FaultKind::Invalid,
+            RotationError::Unresponsive { .. } | RotationError::Failed(_) => RpcErrorKind::Unavailable,
+            _ => RpcErrorKind::Invalid,
         };
-        Fault::new(kind, format!("nothing was changed: {error}"))
+        RpcError::new(kind, format!("no keys were changed: {error}"))
     })?;
-    Ok(KeysTold { key: Some(rolled.key.to_string()), nodes: rolled.nodes.iter().map(row).collect() })
+    Ok(KeysResponse { key: Some(rotation.key.to_string()), nodes: rotation.nodes.iter().map(key_row).collect() })
 }
 
-fn row(node: &NodeRing) -> KeyRow {
+fn key_row(node: &NodeKeyStatus) -> KeyRow {
     KeyRow {
         node: node.node.to_string(),
         before: node.before.as_ref().map(ToString::to_string),
@@ -101,31 +103,31 @@ fn row(node: &NodeRing) -> KeyRow {
         primary: node.after.as_ref().and_then(|ring| ring.primary()).map(|key| key.to_string()),
         keys: node.after.iter().flat_map(|ring| ring.keys.iter().map(ToString::to_string)).collect(),
         version: node.after.as_ref().map(|ring| ring.version),
-        result: node.fault.clone().unwrap_or_else(|| OK.to_owned()),
+        result: node.error.clone().unwrap_or_else(|| OK.to_owned()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_cluster::key_rotation::RingView;
+    use starling_cluster::key_rotation::KeyRingSummary;
     use starling_cluster::security::ClusterKey;
     use starling_ids::NodeId;
 
     use super::*;
 
     #[test]
-    fn a_row_shows_ids_and_who_failed() {
+    fn response_lists_key_ids_and_failed_nodes() {
         let ring = KeyRing::from(ClusterKey::from_bytes([0xab; 32]));
-        let view = RingView::from(&ring);
-        let node = |name: &str, after: Option<RingView>, fault: Option<&str>| {
-            let fault = fault.map(str::to_owned);
-            row(&NodeRing { node: NodeId::new(name).unwrap(), before: after.clone(), after, fault })
+        let view = KeyRingSummary::from(&ring);
+        let node = |name: &str, after: Option<KeyRingSummary>, error: Option<&str>| {
+            let error = error.map(str::to_owned);
+            key_row(&NodeKeyStatus { node: NodeId::new(name).unwrap(), before: after.clone(), after, error })
         };
-        let told = KeysTold { key: None, nodes: vec![node("a", Some(view), None), node("b", None, Some("no answer"))] };
+        let response = KeysResponse { key: None, nodes: vec![node("a", Some(view), None), node("b", None, Some("timed out"))] };
         let id = ring.primary().id().to_string();
-        assert_eq!((told.nodes[0].after.clone(), told.nodes[0].result.as_str()), (Some(format!("v0 {id}*")), "ok"));
-        assert_eq!((told.nodes[0].primary.clone(), told.nodes[0].keys.clone()), (Some(id.clone()), vec![id]));
-        assert_eq!(told.failed(), ["b"]);
-        assert!(!format!("{told:?}").contains("abab"));
+        assert_eq!((response.nodes[0].after.clone(), response.nodes[0].result.as_str()), (Some(format!("v0 {id}*")), "ok"));
+        assert_eq!((response.nodes[0].primary.clone(), response.nodes[0].keys.clone()), (Some(id.clone()), vec![id]));
+        assert_eq!(response.failed_nodes(), ["b"]);
+        assert!(!format!("{response:?}").contains("abab"));
     }
 }

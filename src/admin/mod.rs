@@ -1,6 +1,4 @@
-//! The operations that every node answers for the command line, and the question itself.
-//!
-//! [`rows`] are the words, [`keys`] those about keys, [`serve`] the answers of a running node, `view` the same for the page, [`ask`] the client without membership.
+//! The admin RPC API that every node serves for the CLI and the dashboard, and its client.
 
 mod client;
 mod key_rotation;
@@ -8,50 +6,51 @@ mod responses;
 mod handlers;
 mod ui_data;
 
-pub use client::AskError;
-pub use client::ask;
+pub use client::AdminError;
+pub use client::call;
 pub use key_rotation::KeyRow;
-pub use key_rotation::KeysAsk;
-pub use key_rotation::KeysTold;
+pub use key_rotation::KeysRequest;
+pub use key_rotation::KeysResponse;
 pub use responses::ActorRow;
-pub use responses::Caches;
-pub use responses::ClusterActors;
+pub use responses::CachesResponse;
+pub use responses::ActorsResponse;
 pub use responses::InstanceRow;
-pub use responses::Missing;
+pub use responses::NodeFailure;
 pub use responses::NodeRow;
-pub use responses::Plans;
+pub use responses::PlansResponse;
 pub use responses::RequestRow;
-pub use responses::Requests;
-pub use responses::Why;
+pub use responses::RequestsResponse;
+pub use responses::ExplainResponse;
 pub use handlers::serve;
-pub(crate) use ui_data::view;
+pub(crate) use ui_data::dashboard_json;
 
-/// Names of the operations.
+/// Admin operation names.
 pub mod op {
-    /// Every member: answers `Vec<NodeRow>`.
+    /// Lists cluster members. Returns `Vec<NodeRow>`.
     pub const NODES: &str = "node/nodes";
-    /// Every instance: answers `Vec<InstanceRow>`.
+    /// Lists instances. Returns `Vec<InstanceRow>`.
     pub const INSTANCES: &str = "node/instances";
-    /// Every actor of every member: answers `ClusterActors`.
+    /// Lists the actors of all nodes. Returns [`super::ActorsResponse`].
     pub const ACTORS: &str = "node/actors";
-    /// The actors of the asked node alone: answers `Vec<ActorRow>`.
+    /// Lists the actors of the queried node. Returns `Vec<ActorRow>`.
     pub const ACTORS_LOCAL: &str = "node/actors-local";
-    /// A request's id as text: answers `Why`.
+    /// Takes a request ID as text. Returns [`super::ExplainResponse`].
     pub const WHY: &str = "node/why";
-    /// How many (u32): the newest decisions of all routers; answers a [`super::Requests`].
+    /// Takes a `u32` limit. Returns recent routing decisions as [`super::RequestsResponse`].
     pub const REQUESTS: &str = "node/requests";
-    /// What the planner says of every model: answers a [`super::Plans`].
+    /// Returns the planner status of every model as [`super::PlansResponse`].
     pub const PLAN: &str = "node/plan";
-    /// The caches of every worker: answers a [`super::Caches`].
+    /// Returns the KV cache statistics of every worker as [`super::CachesResponse`].
     pub const CACHES: &str = "node/caches";
-    /// (worker as `NODE/INDEX`, role): gives it the role; answers the role before.
+    /// Sets a worker's role. Takes `("NODE/INDEX", role)` and returns the previous role.
     pub const ROLE: &str = "node/role";
-    /// (worker as `NODE/INDEX`, nothing): drains it; answers how many requests it has in flight.
+    /// Drains a worker. Takes `("NODE/INDEX", ())` and returns its in-flight request count.
     pub const DRAIN: &str = "node/drain";
-    /// (worker as `NODE/INDEX`, fault): puts it into the worker's simulated engine; answers the fault before.
+    /// Injects a fault into a simulated engine. Takes `("NODE/INDEX", fault)` and returns the
+    /// previous fault.
     pub const FAULT: &str = "node/fault";
-    /// A [`super::KeysAsk`]: answers a [`super::KeysTold`].
+    /// Takes a [`super::KeysRequest`] and returns a [`super::KeysResponse`].
     pub const KEYS: &str = "node/keys";
-    /// A path: makes that actor panic; answers whether there is one.
+    /// Makes the actor at the given path panic. Returns whether the actor exists.
     pub const PANIC: &str = "node/panic";
 }

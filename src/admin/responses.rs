@@ -1,6 +1,7 @@
-//! The rows of `starling nodes`, `instances` and `actors`, made from what a node knows. Pure.
+//! Response types of the admin API.
 //!
-//! They cross nodes as MessagePack and are printed as tables or JSON; fields are only ever appended.
+//! Responses are sent as MessagePack and printed as tables or JSON. For compatibility, only append
+//! fields.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -9,60 +10,60 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde::Serialize;
-use starling_actors::kv_cache_stats::CacheRow;
-use starling_actors::planner::status::PlanRow;
+use starling_actors::kv_cache_stats::CacheTierStats;
+use starling_actors::planner::status::ModelScalingStatus;
 use starling_cluster::discovery::Instance;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::NodeView;
-use starling_cluster::discovery::Routable;
+use starling_cluster::discovery::Routability;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::supervision;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
-use starling_protocol::constraints::REVISION;
-use starling_protocol::decision::Outcome;
-use starling_protocol::decision::Receipt;
+use starling_protocol::constraints::REVISION_LABEL;
+use starling_protocol::decision::RequestOutcome;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_router::catalog::Catalog;
-use starling_router::catalog::MODEL_VERSION;
+use starling_router::catalog::MODEL_VERSION_LABEL;
 
-/// One member.
+/// A cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRow {
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// `alive`, `suspect` or `unreachable`, as the asked node sees it.
+    /// `alive`, `suspect` or `unreachable`, according to the queried node.
     pub state: String,
-    /// Its boot counter.
+    /// Boot counter, which increases on every restart.
     pub incarnation: u64,
-    /// Its cluster address.
+    /// Address for cluster traffic.
     pub address: String,
-    /// Its HTTP address.
+    /// HTTP listen address, if any.
     pub http: Option<String>,
-    /// `gateway`, `router`, `worker`.
+    /// Any of `gateway`, `router` and `worker`.
     pub roles: Vec<String>,
-    /// What it offers, counted.
+    /// Number of registered instances.
     pub instances: usize,
-    /// Program and version.
+    /// Software name and version.
     pub software: String,
-    /// Where in its life its liveliest instance is: `joining` until its record has come.
+    /// State of the most available instance, or `joining` until the discovery record arrives.
     #[serde(default)]
     pub lifecycle: String,
-    /// Free labels of the node.
+    /// User-defined node labels.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Where another living process claims the same name. Known of the asked node alone.
+    /// Address of another live process that claims this name. Reported only for the queried node.
     #[serde(default)]
-    pub clash: Option<String>,
+    pub name_conflict: Option<String>,
 }
 
-/// One thing that a member offers.
+/// An instance in the service directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceRow {
     /// `namespace/component/endpoint`.
     pub endpoint: String,
-    /// Its node.
+    /// Name of the hosting node.
     pub node: String,
     /// The node's boot counter.
     pub incarnation: u64,
@@ -70,16 +71,16 @@ pub struct InstanceRow {
     pub kind: String,
     /// `joining`, `warming`, `serving`, `draining`, `drained` or `gone`.
     pub lifecycle: String,
-    /// State of its node: `alive`, `suspect` or `unreachable`.
+    /// `alive`, `suspect` or `unreachable`.
     pub node_state: String,
-    /// The model it serves.
+    /// Served model, if any.
     pub model: Option<String>,
-    /// Free labels.
+    /// Instance labels, plus the node's revision label for workers.
     pub labels: BTreeMap<String, String>,
-    /// Requests that it works on at one time.
+    /// Maximum number of concurrent requests.
     #[serde(default)]
     pub capacity: Option<u32>,
-    /// Whether requests may be sent to it now: `yes`, `last resort` or `no`.
+    /// Routing eligibility: `yes`, `last resort` or `no`.
     #[serde(default)]
     pub routable: String,
     /// The model version of a worker.
@@ -90,128 +91,128 @@ pub struct InstanceRow {
     pub excluded: Option<String>,
 }
 
-/// Every decision about one request that some router remembers.
+/// All retained routing decisions for one request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Why {
-    /// The router's node and its receipt, in the order of the decisions on each.
-    pub receipts: Vec<(String, Receipt)>,
-    /// Routers that did not answer.
-    pub missing: Vec<Missing>,
+pub struct ExplainResponse {
+    /// Router names and their decision records, in decision order per router.
+    pub receipts: Vec<(String, DecisionRecord)>,
+    /// Routers that failed to respond.
+    pub missing: Vec<NodeFailure>,
 }
 
-/// One decision, in short: [`Why`] has all of it.
+/// Summary of a routing decision. [`ExplainResponse`] has the full record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RequestRow {
-    /// The request's id, 32 hex digits.
+    /// Request ID as 32 hex digits.
     pub request: String,
-    /// How long ago it was decided, milliseconds.
+    /// Age of the decision in milliseconds.
     pub ago_ms: f64,
-    /// The model it asked for.
+    /// Requested model.
     pub model: String,
     /// The router's node.
     pub router: String,
-    /// Where it went, `NODE/INDEX`; empty if nothing is known of it.
+    /// Selected worker as `NODE/INDEX`, or empty if unknown.
     pub worker: String,
-    /// Tokens of its prompt.
+    /// Prompt length in tokens.
     pub prompt_tokens: u32,
-    /// Blocks of it expected in the worker's cache.
+    /// Predicted prefix cache hit in blocks.
     pub hit_blocks: u32,
-    /// How long it had waited for a worker with room, milliseconds.
+    /// Time in the router queue in milliseconds.
     pub waited_ms: f64,
-    /// Time to the first token as it was predicted, milliseconds.
+    /// Predicted time to first token in milliseconds.
     pub predicted_ttft_ms: f64,
-    /// What came of it; `None` while it runs, or when it was refused or lost.
-    pub outcome: Option<Outcome>,
+    /// Measured outcome. `None` if the request is still running, was rejected or was lost.
+    pub outcome: Option<RequestOutcome>,
 }
 
-/// The newest decisions of all routers that answered.
+/// Recent routing decisions across routers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Requests {
-    /// Newest first.
+pub struct RequestsResponse {
+    /// Decisions, newest first.
     pub requests: Vec<RequestRow>,
-    /// Routers that did not answer.
-    pub missing: Vec<Missing>,
+    /// Routers that failed to respond.
+    pub missing: Vec<NodeFailure>,
 }
 
-/// One decision in short.
 #[must_use]
-pub(super) fn request_row(router: &NodeId, model: &ModelId, ago: Duration, receipt: &Receipt) -> RequestRow {
-    let chosen = receipt.candidates.get(receipt.chosen);
+pub(super) fn request_row(router: &NodeId, model: &ModelId, age: Duration, record: &DecisionRecord) -> RequestRow {
+    let chosen = record.candidates.get(record.chosen);
     RequestRow {
-        request: receipt.request.to_string(),
-        ago_ms: ago.as_secs_f64() * 1e3,
+        request: record.request.to_string(),
+        ago_ms: age.as_secs_f64() * 1e3,
         model: model.to_string(),
         router: router.to_string(),
         worker: chosen.map(|worker| worker.worker.to_string()).unwrap_or_default(),
-        prompt_tokens: receipt.prompt_tokens,
+        prompt_tokens: record.prompt_tokens,
         hit_blocks: chosen.map_or(0, |worker| worker.hit_blocks),
-        waited_ms: receipt.waited_ms,
+        waited_ms: record.waited_ms,
         predicted_ttft_ms: chosen.map_or(0.0, |worker| worker.ttft_ms),
-        outcome: receipt.outcome,
+        outcome: record.outcome,
     }
 }
 
-/// The caches of every worker that answered.
+/// KV cache statistics across workers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Caches {
-    /// A row for each tier, by worker, device first.
-    pub caches: Vec<CacheRow>,
-    /// Worker nodes that did not answer.
-    pub missing: Vec<Missing>,
+pub struct CachesResponse {
+    /// One row per worker and tier, device tier first.
+    pub caches: Vec<CacheTierStats>,
+    /// Worker nodes that failed to respond.
+    pub missing: Vec<NodeFailure>,
 }
 
-/// What the planner says of every model.
+/// Planner status across models.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Plans {
-    /// A row a model, by its leader; by model.
-    pub plans: Vec<PlanRow>,
-    /// Routers that did not answer.
-    pub missing: Vec<Missing>,
+pub struct PlansResponse {
+    /// One row from each model's planner leader, sorted by model.
+    pub plans: Vec<ModelScalingStatus>,
+    /// Routers that failed to respond.
+    pub missing: Vec<NodeFailure>,
 }
 
-/// One actor of one member.
+/// Status of a supervised actor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActorRow {
-    /// Its node.
+    /// Name of the hosting node.
     pub node: String,
-    /// Path in the node's tree.
+    /// Path in the node's supervision tree.
     pub path: String,
-    /// What it is: `worker`, `link`, `supervisor`.
+    /// Actor type, such as `worker`, `link` or `supervisor`.
     pub kind: String,
     /// `starting`, `running`, `restarting`, `stopping` or `stopped`.
     pub state: String,
     /// Restarts since the node started.
     pub restarts: u64,
-    /// Messages waiting.
+    /// Number of queued messages.
     pub mailbox_depth: u64,
-    /// Seconds since its last start.
+    /// Seconds since the last start or restart.
     pub uptime_secs: u64,
-    /// Who started it from elsewhere and takes it along: `NODE`, or `NODE programs/NAME` for an actor there.
+    /// The remote owner that bounds this actor's lifetime: `NODE`, or `NODE programs/NAME` for an
+    /// actor.
     #[serde(default)]
     pub owner: Option<String>,
 }
 
-/// A member that did not answer.
+/// A node that failed to respond to a cluster-wide query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Missing {
-    /// Who.
+pub struct NodeFailure {
+    /// Node name.
     pub node: String,
-    /// What was seen instead.
+    /// Error message.
     pub reason: String,
 }
 
-/// The actors of all members that answered, and who did not.
+/// Actors across the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterActors {
-    /// Sorted by node and path.
+pub struct ActorsResponse {
+    /// Actors, sorted by node and path.
     pub actors: Vec<ActorRow>,
-    /// Sorted by node.
-    pub missing: Vec<Missing>,
+    /// Nodes that failed to respond, sorted by name.
+    pub missing: Vec<NodeFailure>,
 }
 
-/// Every member, sorted by name. `clash` is who else claims the name of the node that answers.
+/// Lists members by name. `name_conflict` applies to the local node only.
 #[must_use]
-pub(super) fn node_rows(snapshot: &Snapshot, own: &NodeId, clash: Option<SocketAddr>) -> Vec<NodeRow> {
+pub(super) fn node_rows(snapshot: &Snapshot, local_node: &NodeId, name_conflict: Option<SocketAddr>) -> Vec<NodeRow> {
     let row = |view: &starling_cluster::discovery::NodeView| NodeRow {
         name: view.record.node.to_string(),
         state: view.state.label().to_owned(),
@@ -223,22 +224,22 @@ pub(super) fn node_rows(snapshot: &Snapshot, own: &NodeId, clash: Option<SocketA
         software: view.record.software.clone(),
         lifecycle: view.record.lifecycle().label().to_owned(),
         labels: view.record.labels.clone(),
-        clash: clash.filter(|_| view.record.node == *own).map(|address| address.to_string()),
+        name_conflict: name_conflict.filter(|_| view.record.node == *local_node).map(|address| address.to_string()),
     };
     snapshot.nodes.iter().map(row).collect()
 }
 
-/// Every instance, sorted by endpoint and node.
+/// Lists instances, sorted by endpoint and node.
 #[must_use]
 pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<InstanceRow> {
     let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
     let exclusion_reason = |view: &NodeView, instance: &Instance| {
         let id = WorkerId { node: view.record.node.clone(), index: endpoints::worker_index(&instance.endpoint)? };
-        if instance.kind != InstanceKind::Worker || view.routable(instance) == Routable::No || routed.contains(&id) {
+        if instance.kind != InstanceKind::Worker || view.routable(instance) == Routability::No || routed.contains(&id) {
             return None;
         }
-        let refusal = catalog.refused.iter().find(|(worker, _)| *worker == id);
-        Some(refusal.map_or("model card not fetched yet", |(_, reason)| reason).to_owned())
+        let rejection = catalog.rejected.iter().find(|(worker, _)| *worker == id);
+        Some(rejection.map_or("model card not fetched yet", |(_, reason)| reason).to_owned())
     };
     let views = snapshot.nodes.iter();
     let pairs = views.flat_map(|view| view.record.instances.iter().map(move |instance| (view, instance)));
@@ -246,21 +247,21 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
         .map(|(view, instance)| {
             let excluded = exclusion_reason(view, instance);
             let mut labels = instance.labels.clone();
-            if let Some(revision) = view.record.labels.get(REVISION).filter(|_| instance.kind == InstanceKind::Worker) {
-                labels.insert(REVISION.to_owned(), revision.clone());
+            if let Some(revision) = view.record.labels.get(REVISION_LABEL).filter(|_| instance.kind == InstanceKind::Worker) {
+                labels.insert(REVISION_LABEL.to_owned(), revision.clone());
             }
             InstanceRow {
                 endpoint: instance.endpoint.to_string(),
                 node: view.record.node.to_string(),
                 incarnation: view.record.incarnation.0,
-                kind: kind(instance.kind).to_owned(),
+                kind: kind_label(instance.kind).to_owned(),
                 lifecycle: instance.lifecycle.label().to_owned(),
                 node_state: view.state.label().to_owned(),
                 model: instance.model.as_ref().map(ToString::to_string),
-                version: labels.remove(MODEL_VERSION),
+                version: labels.remove(MODEL_VERSION_LABEL),
                 labels,
                 capacity: instance.capacity,
-                routable: routable(if excluded.is_some() { Routable::No } else { view.routable(instance) }).to_owned(),
+                routable: routable_label(if excluded.is_some() { Routability::No } else { view.routable(instance) }).to_owned(),
                 excluded,
             }
         })
@@ -269,10 +270,9 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
     rows
 }
 
-/// The actors of one node.
 #[must_use]
-pub(super) fn actor_rows(node: &NodeId, book: &[supervision::ActorRow]) -> Vec<ActorRow> {
-    let row = |actor: &supervision::ActorRow| ActorRow {
+pub(super) fn actor_rows(node: &NodeId, actors: &[supervision::ActorInfo]) -> Vec<ActorRow> {
+    let row = |actor: &supervision::ActorInfo| ActorRow {
         node: node.to_string(),
         path: actor.path.clone(),
         kind: actor.kind.clone(),
@@ -282,19 +282,19 @@ pub(super) fn actor_rows(node: &NodeId, book: &[supervision::ActorRow]) -> Vec<A
         uptime_secs: actor.uptime.as_secs(),
         owner: actor.owner.clone(),
     };
-    book.iter().map(row).collect()
+    actors.iter().map(row).collect()
 }
 
-fn routable(routable: Routable) -> &'static str {
-    match routable {
-        Routable::Yes => "yes",
-        Routable::LastResort => "last resort",
-        Routable::No => "no",
+fn routable_label(routable_label: Routability) -> &'static str {
+    match routable_label {
+        Routability::Yes => "yes",
+        Routability::LastResort => "last resort",
+        Routability::No => "no",
     }
 }
 
-fn kind(kind: InstanceKind) -> &'static str {
-    match kind {
+fn kind_label(kind_label: InstanceKind) -> &'static str {
+    match kind_label {
         InstanceKind::Worker => "worker",
         InstanceKind::Router => "router",
         InstanceKind::Gateway => "gateway",
@@ -316,7 +316,7 @@ mod tests {
     use starling_protocol::model::Capabilities;
     use starling_protocol::model::EngineLimits;
     use starling_protocol::model::ModelCard;
-    use starling_actors::catalog::builder::Card;
+    use starling_actors::catalog::builder::CardState;
     use starling_actors::catalog::builder::build_catalog;
 
     use super::*;
@@ -349,13 +349,13 @@ mod tests {
         }
     }
 
-    fn rows_with_card(card: &Card) -> Vec<InstanceRow> {
+    fn rows_with_card(card: &CardState) -> Vec<InstanceRow> {
         instance_rows(&snapshot(), &build_catalog(&snapshot(), |_| card.clone()))
     }
 
     #[test]
     fn excluded_worker_is_not_listed_as_routable() {
-        for card in [Card::Missing, Card::Unreadable] {
+        for card in [CardState::Missing, CardState::Unreadable] {
             let rows = rows_with_card(&card);
             assert_eq!(rows.iter().map(|row| row.routable.as_str()).collect::<Vec<_>>(), ["yes", "no", "no"]);
             assert!(rows[1].excluded.is_some());
@@ -370,13 +370,13 @@ mod tests {
             checkpoint: String::new(),
             context_length: 64,
             vocab_size: 64,
-            block_tokens: 16,
+            block_size: 16,
             bundle_digest: String::new(),
             eos_ids: Vec::new(),
             hash_seed: HashSeed(0),
         };
-        let limits = EngineLimits { sequences_max: 16, waiting_max: 1, batch_tokens_max: 16, kv_blocks: 4 };
-        let rows = rows_with_card(&Card::Known(Arc::new(Capabilities { card, layout_digest: 0, limits })));
+        let limits = EngineLimits { max_num_seqs: 16, max_waiting: 1, max_num_batched_tokens: 16, kv_blocks: 4 };
+        let rows = rows_with_card(&CardState::Loaded(Arc::new(Capabilities { card, layout_digest: 0, limits })));
         let order: Vec<_> = rows.iter().map(|row| (row.kind.as_str(), row.node.as_str())).collect();
         assert_eq!(order, [("router", "a"), ("worker", "a"), ("worker", "b")]);
         assert_eq!((rows[2].node_state.as_str(), rows[2].routable.as_str()), ("suspect", "last resort"));
@@ -384,21 +384,21 @@ mod tests {
     }
 
     #[test]
-    fn the_json_of_a_node_keeps_its_keys_and_order() {
-        let (own, rival) = (NodeId::new("a").unwrap(), Some("10.0.0.9:7400".parse().unwrap()));
-        let rows = node_rows(&snapshot(), &own, rival);
-        assert_eq!(rows[1].clash, None, "one node's rival is nobody else's");
+    fn node_json_has_stable_keys_and_order() {
+        let (local_node, conflict) = (NodeId::new("a").unwrap(), Some("10.0.0.9:7400".parse().unwrap()));
+        let rows = node_rows(&snapshot(), &local_node, conflict);
+        assert_eq!(rows[1].name_conflict, None, "the conflict applies only to the local node");
         let text = serde_json::to_string(&rows[0]).unwrap();
         let expected = r#"{"name":"a","state":"alive","incarnation":3,"address":"10.0.0.1:7400","http":null,"#;
         assert!(text.starts_with(expected), "{text}");
-        let then = r#""roles":["worker"],"instances":2,"software":"starling 0.1.0","lifecycle":"serving","#;
-        assert!(text.contains(then), "{text}");
-        assert!(text.ends_with(r#""labels":{"zone":"north"},"clash":"10.0.0.9:7400"}"#), "{text}");
+        let middle = r#""roles":["worker"],"instances":2,"software":"starling 0.1.0","lifecycle":"serving","#;
+        assert!(text.contains(middle), "{text}");
+        assert!(text.ends_with(r#""labels":{"zone":"north"},"name_conflict":"10.0.0.9:7400"}"#), "{text}");
     }
 
     #[test]
-    fn actors_carry_their_node_and_whole_seconds() {
-        let actor = supervision::ActorRow {
+    fn actor_rows_include_node_owner_and_uptime() {
+        let actor = supervision::ActorInfo {
             path: "workers/0".into(),
             kind: "worker".into(),
             state: supervision::ActorState::Running,

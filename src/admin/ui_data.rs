@@ -1,43 +1,41 @@
-//! What the page shows, as JSON: the rows of the inspection verbs.
-//!
-//! Called by the gateway's backend. Bounds: [`REQUESTS`] decisions; who does not answer is named, not waited for.
+//! Serves admin API responses as JSON for the dashboard.
 
 use bytes::Bytes;
 use serde::Serialize;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_gateway::View;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_gateway::InspectionQuery;
 use starling_router::catalog::Catalog;
 
 use super::responses::instance_rows;
 use super::responses::node_rows;
-use super::handlers::all_actors;
-use super::handlers::caches;
-use super::handlers::plans;
-use super::handlers::requests;
-use super::handlers::why;
+use super::handlers::collect_actors;
+use super::handlers::collect_caches;
+use super::handlers::collect_plans;
+use super::handlers::recent_requests;
+use super::handlers::explain_request;
 
-/// Decisions shown.
-const REQUESTS: u32 = 50;
+const MAX_RECENT_REQUESTS: u32 = 50;
 
-/// One view of the cluster.
+/// Returns the data for one dashboard view.
 ///
 /// # Errors
-/// What was found cannot be written down.
-pub(crate) async fn view(mesh: &Mesh, catalog: &Catalog, view: View) -> Result<Bytes, Fault> {
-    match view {
-        View::Nodes => json(&node_rows(&mesh.snapshot(), mesh.node(), mesh.rival())),
-        View::Instances => json(&instance_rows(&mesh.snapshot(), catalog)),
-        View::Actors => json(&all_actors(mesh).await),
-        View::Caches => json(&caches(mesh).await),
-        View::Plan => json(&plans(mesh).await),
-        View::Requests => json(&requests(mesh, REQUESTS).await?),
-        View::Why(request) => json(&why(mesh, request.to_string().into()).await),
+/// Fails if serialization fails.
+pub(crate) async fn dashboard_json(
+    mesh: &Mesh, catalog: &Catalog, kind: InspectionQuery) -> Result<Bytes, RpcError> {
+    match kind {
+        InspectionQuery::Nodes => to_json(&node_rows(&mesh.snapshot(), mesh.node(), mesh.conflicting_address())),
+        InspectionQuery::Instances => to_json(&instance_rows(&mesh.snapshot(), catalog)),
+        InspectionQuery::Actors => to_json(&collect_actors(mesh).await),
+        InspectionQuery::Caches => to_json(&collect_caches(mesh).await),
+        InspectionQuery::Plan => to_json(&collect_plans(mesh).await),
+        InspectionQuery::Requests => to_json(&recent_requests(mesh, MAX_RECENT_REQUESTS).await?),
+        InspectionQuery::Why(request) => to_json(&explain_request(mesh, request.to_string().into()).await),
     }
 }
 
-fn json<T: Serialize>(rows: &T) -> Result<Bytes, Fault> {
+fn to_json<T: Serialize>(rows: &T) -> Result<Bytes, RpcError> {
     let text = serde_json::to_vec(rows);
-    text.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+    text.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }

@@ -1,12 +1,12 @@
-//! `starling actors`: what runs inside the members.
+//! `starling actors`: lists the supervision tree of every node.
 
 use clap::Args;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use super::table;
-use crate::admin::ClusterActors;
+use crate::admin::ActorsResponse;
 use crate::admin::op;
 
 const EXAMPLES: &str = "\
@@ -23,40 +23,40 @@ Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 /// List the actors of every node: kind, state, restarts, mailbox depth.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Actors {
+pub(super) struct ActorsArgs {
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl Actors {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let all: ClusterActors = self.inspect.ask(op::ACTORS, Vec::new()).await?;
-        if self.inspect.json {
-            return print_json(&all);
+impl ActorsArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let response: ActorsResponse = self.admin.call(op::ACTORS, Vec::new()).await?;
+        if self.admin.json {
+            return print_json(&response);
         }
-        let mut out = table::table(&["node", "actor", "kind", "state", "restarts", "mailbox", "uptime", "owner"]);
-        for row in all.actors {
+        let mut out = table::with_columns(&["node", "actor", "kind", "state", "restarts", "mailbox", "uptime", "owner"]);
+        for row in response.actors {
             out.add_row([
                 row.node,
-                indented(&row.path),
+                indent_by_depth(&row.path),
                 row.kind,
                 row.state,
                 row.restarts.to_string(),
                 row.mailbox_depth.to_string(),
-                table::duration(row.uptime_secs),
+                table::format_duration(row.uptime_secs),
                 row.owner.unwrap_or_else(|| "-".to_owned()),
             ]);
         }
         table::print(out);
-        for missing in all.missing {
-            eprintln!("no answer from {}: {}", missing.node, missing.reason);
+        for missing in response.missing {
+            eprintln!("no response from {}: {}", missing.node, missing.reason);
         }
         Ok(())
     }
 }
 
-/// The last step of a path, moved right by its depth, so that the column reads as a tree.
-fn indented(path: &str) -> String {
+/// Returns the last path segment, indented so that the column forms a tree.
+fn indent_by_depth(path: &str) -> String {
     let depth = path.matches('/').count();
     let name = path.rsplit('/').next().unwrap_or(path);
     format!("{:width$}{name}", "", width = depth * 2)
@@ -65,8 +65,8 @@ fn indented(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn paths_read_as_a_tree() {
-        assert_eq!(super::indented("node/workers/0"), "    0");
-        assert_eq!(super::indented("node"), "node");
+    fn paths_are_indented_by_depth() {
+        assert_eq!(super::indent_by_depth("node/workers/0"), "    0");
+        assert_eq!(super::indent_by_depth("node"), "node");
     }
 }

@@ -1,4 +1,4 @@
-//! What the inspection verbs share: finding a node and asking it one question.
+//! Node lookup and RPC helpers shared by the admin subcommands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,25 +6,26 @@ use std::time::Duration;
 use clap::Args;
 use serde::de::DeserializeOwned;
 
-use super::error::Failure;
+use super::error::CliError;
 use super::table;
-use crate::config::variable;
+use crate::config::env_var;
 use crate::admin;
 use crate::node::data_dir;
 
-/// How long a node gets to answer. Longer than the time it gives the other members.
-const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+/// Must exceed the node's own fan-out timeout.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Arguments shared by the admin subcommands.
 #[derive(Debug, Args)]
-pub(super) struct Inspect {
+pub(super) struct AdminArgs {
     /// Cluster address of the node to query [default: the local node]
     #[arg(long, value_name = "ADDR")]
     node: Option<String>,
     /// Cluster key for --node [default: STARLING_KEY_FILE, or the local node's key]
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Data directory of the node to query [default: STARLING_DATA_DIR, or found in XDG_DATA_HOME/starling]
+    /// Data directory of the node to query [default: STARLING_DATA_DIR, or found in
+    /// XDG_DATA_HOME/starling]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Print JSON instead of a table
@@ -32,70 +33,69 @@ pub(super) struct Inspect {
     pub(super) json: bool,
 }
 
-impl Inspect {
-    /// The folder given by flag or variable.
-    fn folder(&self) -> Option<PathBuf> {
-        self.data_dir.clone().or_else(|| variable("STARLING_DATA_DIR").filter(|v| !v.is_empty()).map(PathBuf::from))
+impl AdminArgs {
+    fn explicit_data_dir(&self) -> Option<PathBuf> {
+        self.data_dir.clone().or_else(|| env_var("STARLING_DATA_DIR").filter(|v| !v.is_empty()).map(PathBuf::from))
     }
 
-    /// Address and key file of the node to ask. Says on standard error which one when there are several.
-    fn target(&self) -> Result<(String, PathBuf), Failure> {
-        let given = self
+    /// Returns the address and key file of the node to query.
+    fn resolve_target(&self) -> Result<(String, PathBuf), CliError> {
+        let explicit_key = self
             .key_file
             .clone()
-            .or_else(|| variable("STARLING_KEY_FILE").filter(|v| !v.is_empty()).map(PathBuf::from));
-        if let (Some(node), Some(key)) = (&self.node, &given) {
+            .or_else(|| env_var("STARLING_KEY_FILE").filter(|v| !v.is_empty()).map(PathBuf::from));
+        if let (Some(node), Some(key)) = (&self.node, &explicit_key) {
             return Ok((node.clone(), key.clone()));
         }
-        let local = local_node(self.folder());
+        let local = find_local_node(self.explicit_data_dir());
         match (&self.node, local) {
-            (None, Ok(file)) => Ok((file.address.to_string(), given.unwrap_or(file.key_file))),
+            (None, Ok(file)) => Ok((file.address.to_string(), explicit_key.unwrap_or(file.key_file))),
             (Some(node), Ok(file)) => Ok((node.clone(), file.key_file)),
             (None, Err(error)) => Err(error),
             (Some(_), Err(_)) => {
-                Err(Failure::Usage("--node needs --key-file FILE: no node runs here to take it from".into()))
+                Err(CliError::Usage("--node requires --key-file FILE when no local node is running".into()))
             }
         }
     }
 
-    /// Asks one operation and reads the answer.
-    pub(super) async fn ask<T: DeserializeOwned>(&self, op: &str, body: Vec<u8>) -> Result<T, Failure> {
-        self.ask_within(op, body, ANSWER_WITHIN).await
+    /// Calls an admin operation and decodes the response.
+    pub(super) async fn call<T: DeserializeOwned>(&self, op: &str, body: Vec<u8>) -> Result<T, CliError> {
+        self.call_with_timeout(op, body, ADMIN_TIMEOUT).await
     }
 
-    /// The same for an operation that takes longer.
-    pub(super) async fn ask_within<T: DeserializeOwned>(
+    pub(super) async fn call_with_timeout<T: DeserializeOwned>(
         &self,
         op: &str,
         body: Vec<u8>,
-        limit: Duration,
-    ) -> Result<T, Failure> {
-        let (address, key) = self.target()?;
-        let answer = admin::ask(&address, &key, op, body, limit).await;
-        let bytes = answer.map_err(|error| match error {
-            admin::AskError::Refused(fault) => Failure::Failed(format!("{address}: {fault}")),
-            admin::AskError::Key(reason) => Failure::Usage(reason),
-            admin::AskError::Unreachable(reason) => Failure::NoNode(format!("no answer from {address}: {reason}")),
+        timeout: Duration,
+    ) -> Result<T, CliError> {
+        let (address, key) = self.resolve_target()?;
+        let response = admin::call(&address, &key, op, body, timeout).await;
+        let bytes = response.map_err(|error| match error {
+            admin::AdminError::Rejected(error) => CliError::Failed(format!("{address}: {error}")),
+            admin::AdminError::Key(reason) => CliError::Usage(reason),
+            admin::AdminError::Unreachable(reason) => CliError::Unreachable(format!("no response from {address}: {reason}")),
         })?;
         rmp_serde::from_slice(&bytes)
-            .map_err(|e| Failure::Failed(format!("{address} answered what this version cannot read: {e}")))
+            .map_err(|e| CliError::Failed(format!("failed to decode response from {address} (possible version mismatch): {e}")))
     }
 }
 
-/// The node that runs here: the one of the folder, else the first below the default folder.
-pub(super) fn local_node(folder: Option<PathBuf>) -> Result<data_dir::NodeFile, Failure> {
-    let mut found = data_dir::running(folder.as_deref()).map_err(|error| Failure::NoNode(error.to_string()))?;
-    let (dir, file) = found.remove(0);
-    if !found.is_empty() {
+/// Returns the first running node under `dir` or the default data directory. Lists any others on
+/// standard error.
+pub(super) fn find_local_node(dir: Option<PathBuf>) -> Result<data_dir::NodeFile, CliError> {
+    let mut nodes = data_dir::find_running_nodes(dir.as_deref()).map_err(|error| CliError::Unreachable(error.to_string()))?;
+    let (dir, file) = nodes.remove(0);
+    if !nodes.is_empty() {
         let others: Vec<String> =
-            found.iter().map(|(dir, other)| format!("{} ({})", other.name, dir.display())).collect();
-        eprintln!("asking {} ({}); also running here: {}", file.name, dir.display(), others.join(", "));
+            nodes.iter().map(|(dir, other)| format!("{} ({})", other.name, dir.display())).collect();
+        eprintln!("querying {} ({}); other local nodes: {}", file.name, dir.display(), others.join(", "));
     }
     Ok(file)
 }
 
-/// JSON for scripts: pretty, with a stable order of keys.
-pub(super) fn print_json<T: serde::Serialize>(value: &T) -> Result<(), Failure> {
-    table::say(&serde_json::to_string_pretty(value).map_err(Failure::failed)?);
+/// Pretty-prints JSON with a stable key order.
+pub(super) fn print_json<T: serde::Serialize>(value: &T) -> Result<(), CliError> {
+    table::print_line(&serde_json::to_string_pretty(value).map_err(CliError::failed)?);
     Ok(())
 }

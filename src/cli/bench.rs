@@ -1,7 +1,7 @@
-//! `starling bench`: a whole cluster on a virtual clock, under recorded or made-up traffic.
+//! `starling bench`: replays a trace or synthetic workload on a simulated cluster.
 //!
-//! Turns flags into traffic, a setup and a list of runs; prints a table, writes JSON and a picture. The runs are
-//! [`starling_sim`]'s. Never: opens a socket, reads the data folder.
+//! Runs a [`starling_sim`] parameter sweep on a virtual clock and reports it as a table, JSON or
+//! SVG.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -14,24 +14,24 @@ use clap::Args;
 use clap::Subcommand;
 use serde::Serialize;
 use starling_router::policy::PolicyName;
-use starling_sim::plot::svg;
+use starling_sim::plot::render_svg;
 use starling_sim::report::Quantiles;
 use starling_sim::report::Slo;
-use starling_sim::config::Faults;
-use starling_sim::config::Setup;
-use starling_sim::sweep::Pace;
-use starling_sim::sweep::Point;
+use starling_sim::config::FaultSchedule;
+use starling_sim::config::SimConfig;
+use starling_sim::sweep::ArrivalMode;
+use starling_sim::sweep::SweepPoint;
 use starling_sim::sweep::Sweep;
-use starling_sim::trace::Asked;
-use starling_sim::trace::mooncake;
-use starling_sim::workload::Agents;
-use starling_sim::workload::Sessions;
-use starling_sim::workload::agents;
-use starling_sim::workload::sessions;
+use starling_sim::trace::TraceRequest;
+use starling_sim::trace::read_mooncake;
+use starling_sim::workload::AgentWorkload;
+use starling_sim::workload::SessionWorkload;
+use starling_sim::workload::generate_agents;
+use starling_sim::workload::generate_sessions;
 
-use super::error::Failure;
+use super::error::CliError;
 use super::table;
-use crate::config::simulated_timing::timing;
+use crate::config::simulated_timing::load_timing;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,13 +49,13 @@ with simulated engines and networking. Results are deterministic. The `starling`
 policy uses one router shard for all gateways; other policies route per gateway.
 
 Columns (times in milliseconds):
-  ideal   p99 TTFT with idle workers and an unbounded shared cache
-  good    fraction of requests within --slo-ttft-ms and --slo-itl-ms
-  hit     prefix cache hit rate
-  next    prefix cache hit rate of follow-up requests
-  cov     coefficient of variation of worker busy time
-  regret  mean TTFT saving of the best alternative worker
-  alone   fallback decisions made without a router shard
+  ideal      p99 TTFT with idle workers and an unbounded shared cache
+  goodput    fraction of requests within --slo-ttft-ms and --slo-itl-ms
+  hit        prefix cache hit rate
+  follow-up  prefix cache hit rate of follow-up requests
+  cov        coefficient of variation of worker busy time
+  regret     mean TTFT saving of the best alternative worker
+  fallbacks  decisions made without a router shard
 
 Load is relative to the saturation throughput of the `dynamo` policy.
 
@@ -64,21 +64,21 @@ Exit codes: 0 success, 1 request or I/O failure, 2 usage error.";
 /// Benchmark routing policies in simulation.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Bench {
+pub(super) struct BenchArgs {
     #[command(subcommand)]
-    what: What,
+    command: BenchCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum BenchCommand {
     /// Replay a trace or a synthetic workload on a simulated cluster
     #[command(after_long_help = EXAMPLES)]
-    Replay(Box<Replay>),
+    Replay(Box<ReplayArgs>),
 }
 
 /// Arguments of `starling bench replay`.
 #[derive(Debug, Args)]
-struct Replay {
+struct ReplayArgs {
     /// Mooncake trace: JSON lines with timestamp, input_length, output_length, hash_ids
     #[arg(value_name = "TRACE", conflicts_with_all = ["sessions", "agentic"])]
     trace: Option<PathBuf>,
@@ -131,7 +131,8 @@ struct Replay {
     /// Maximum number of tokens per engine step
     #[arg(long = "max-num-batched-tokens", alias = "batch-tokens-max", value_name = "N", default_value_t = 8_192, help_heading = "Engine")]
     batch_tokens_max: u32,
-    /// Step latency model: dynamo (the polynomial of Dynamo's mock engine), analytical or a TOML file
+    /// Step latency model: dynamo (the polynomial of Dynamo's mock engine), analytical or a TOML
+    /// file
     #[arg(long, value_name = "NAME|FILE", default_value = "dynamo", help_heading = "Engine")]
     timing: String,
     /// One-way network latency in microseconds
@@ -140,11 +141,12 @@ struct Replay {
     /// Time for a router failure to propagate to all gateways
     #[arg(long, value_name = "MS", default_value_t = 200, help_heading = "Cluster")]
     gossip_ms: u64,
-    /// Kill the router that owns the shard at this time (requires the starling policy and two or more gateways)
+    /// Kill the router that owns the shard at this time (requires the starling policy and two or
+    /// more gateways)
     #[arg(long, value_name = "SECS", help_heading = "Fault injection")]
     kill_owner_at: Option<f64>,
     /// Pause a gateway at SECS for FOR seconds (requires two or more gateways)
-    #[arg(long, value_name = "SECS:FOR", value_parser = freeze, help_heading = "Fault injection")]
+    #[arg(long, value_name = "SECS:FOR", value_parser = parse_freeze, help_heading = "Fault injection")]
     freeze_gateway_at: Option<(f64, f64)>,
     /// Random seed
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Workload")]
@@ -157,191 +159,191 @@ struct Replay {
     svg: Option<PathBuf>,
 }
 
-/// What `--json` holds.
+/// Contents of the `--json` file.
 #[derive(Debug, Serialize)]
-struct Report {
+struct ReplayReport {
     traffic: String,
     requests: usize,
     seed: u64,
     slo: Slo,
-    points: Vec<Point>,
+    points: Vec<SweepPoint>,
 }
 
-impl Bench {
-    pub(super) fn run(self) -> Result<(), Failure> {
-        let What::Replay(replay) = self.what;
+impl BenchArgs {
+    pub(super) fn run(self) -> Result<(), CliError> {
+        let BenchCommand::Replay(replay) = self.command;
         replay.run()
     }
 }
 
-impl Replay {
-    fn run(&self) -> Result<(), Failure> {
-        self.check()?;
-        let (asked, traffic) = self.traffic()?;
+impl ReplayArgs {
+    fn run(&self) -> Result<(), CliError> {
+        self.validate()?;
+        let (workload, traffic) = self.load_workload()?;
         let slo = Slo { ttft_ms: self.slo_ttft_ms, itl_ms: self.slo_itl_ms };
         let mut points = Vec::new();
         for workers in &self.workers {
             for gateways in &self.gateways {
-                let sweep = Sweep::new(&asked, self.setup(*workers, *gateways)?, slo);
-                let own = self.serve(&sweep)?;
-                print(&own);
-                points.extend(own);
+                let sweep = Sweep::new(&workload, self.sim_config(*workers, *gateways)?, slo);
+                let sweep_points = self.run_sweep(&sweep)?;
+                print_results(&sweep_points);
+                points.extend(sweep_points);
             }
         }
-        let report = Report { traffic, requests: asked.len(), seed: self.seed, slo, points };
-        self.write(&report)?;
+        let report = ReplayReport { traffic, requests: workload.len(), seed: self.seed, slo, points };
+        self.write_report(&report)?;
         let failed: usize = report.points.iter().map(|point| point.summary.failed).sum();
-        if failed > 0 { Err(Failure::Failed(format!("{failed} requests failed"))) } else { Ok(()) }
+        if failed > 0 { Err(CliError::Failed(format!("{failed} requests failed"))) } else { Ok(()) }
     }
 
-    fn check(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<(), CliError> {
         let positive = [("--rate", &[self.rate][..]), ("--load", &self.load), ("--speedup", &self.speedup)];
         for (flag, values) in positive {
-            if let Some(wrong) = values.iter().find(|value| !(1e-6..=1e6).contains(*value)) {
-                return Err(Failure::Usage(format!("{flag} {wrong}: must be a number above 0")));
+            if let Some(invalid) = values.iter().find(|value| !(1e-6..=1e6).contains(*value)) {
+                return Err(CliError::Usage(format!("{flag} {invalid}: must be a number from 0.000001 to 1000000")));
             }
         }
         if self.turns < 1.0 || !self.turns.is_finite() {
-            return Err(Failure::Usage(format!("--turns {}: must be at least 1", self.turns)));
+            return Err(CliError::Usage(format!("--turns {}: must be at least 1", self.turns)));
         }
         for (flag, values) in [("--workers", &self.workers), ("--gateways", &self.gateways)] {
             if values.iter().any(|value| !(1..=10_000).contains(value)) {
-                return Err(Failure::Usage(format!("{flag}: must be whole numbers from 1 to 10000")));
+                return Err(CliError::Usage(format!("{flag}: must be integers from 1 to 10000")));
             }
         }
-        let faulty = self.kill_owner_at.is_some() || self.freeze_gateway_at.is_some();
-        if faulty && self.gateways.iter().any(|gateways| *gateways < 2) {
-            let rule = "--kill-owner-at and --freeze-gateway-at need --gateways 2 or more";
-            return Err(Failure::Usage(rule.to_owned()));
+        let injects_faults = self.kill_owner_at.is_some() || self.freeze_gateway_at.is_some();
+        if injects_faults && self.gateways.iter().any(|gateways| *gateways < 2) {
+            let message = "--kill-owner-at and --freeze-gateway-at need --gateways 2 or more";
+            return Err(CliError::Usage(message.to_owned()));
         }
         if self.kill_owner_at.is_some_and(|at| !(0.0..=1e9).contains(&at)) {
-            return Err(Failure::Usage("--kill-owner-at: must be seconds from 0".to_owned()));
+            return Err(CliError::Usage("--kill-owner-at: must be a non-negative number of seconds".to_owned()));
         }
         Ok(())
     }
 
-    fn traffic(&self) -> Result<(Vec<Asked>, String), Failure> {
-        let most = self.requests.unwrap_or(usize::MAX);
+    fn load_workload(&self) -> Result<(Vec<TraceRequest>, String), CliError> {
+        let limit = self.requests.unwrap_or(usize::MAX);
         match (&self.trace, self.sessions, self.agentic) {
             (Some(path), ..) => {
-                let mut asked = mooncake(path).map_err(Failure::failed)?;
-                asked.truncate(most.max(1));
-                Ok((asked, path.display().to_string()))
+                let mut workload = read_mooncake(path).map_err(CliError::failed)?;
+                workload.truncate(limit.max(1));
+                Ok((workload, path.display().to_string()))
             }
             (None, Some(count), _) => {
-                let what = Sessions { count: count.max(1), rate: self.rate, turns: self.turns, ..Sessions::default() };
-                Ok((sessions(&what, self.seed), format!("{count} sessions, {} a second", self.rate)))
+                let config = SessionWorkload { count: count.max(1), rate: self.rate, turns: self.turns, ..SessionWorkload::default() };
+                Ok((generate_sessions(&config, self.seed), format!("{count} sessions at {}/s", self.rate)))
             }
             (None, None, Some(count)) => {
-                let what = Agents { count: count.max(1), rate: self.rate, ..Agents::default() };
-                Ok((agents(&what, self.seed), format!("{count} agents, {} a second", self.rate)))
+                let config = AgentWorkload { count: count.max(1), rate: self.rate, ..AgentWorkload::default() };
+                Ok((generate_agents(&config, self.seed), format!("{count} agents at {}/s", self.rate)))
             }
             (None, None, None) => {
-                Err(Failure::Usage("no traffic: give a TRACE, --sessions N or --agentic N".to_owned()))
+                Err(CliError::Usage("no workload: pass a TRACE, --sessions N or --agentic N".to_owned()))
             }
         }
     }
 
-    fn setup(&self, workers: usize, gateways: usize) -> Result<Setup, Failure> {
+    fn sim_config(&self, workers: usize, gateways: usize) -> Result<SimConfig, CliError> {
         let seconds = Duration::from_secs_f64;
-        Ok(Setup {
+        Ok(SimConfig {
             workers,
             gateways,
-            blocks: self.blocks,
-            sequences: self.sequences_max.max(1),
-            step_tokens: self.batch_tokens_max.max(16),
-            timing: timing(&self.timing).map_err(Failure::Usage)?,
-            wire: Duration::from_micros(self.link_us),
-            gossip: Duration::from_millis(self.gossip_ms),
+            kv_blocks: self.blocks,
+            max_num_seqs: self.sequences_max.max(1),
+            max_num_batched_tokens: self.batch_tokens_max.max(16),
+            timing: load_timing(&self.timing).map_err(CliError::Usage)?,
+            network_latency: Duration::from_micros(self.link_us),
+            max_gossip_delay: Duration::from_millis(self.gossip_ms),
             seed: self.seed,
-            faults: Faults {
+            faults: FaultSchedule {
                 kill_owner: self.kill_owner_at.map(seconds),
-                freeze_gateway: self.freeze_gateway_at.map(|(at, lasts)| (seconds(at), seconds(lasts))),
+                freeze_gateway: self.freeze_gateway_at.map(|(at, duration)| (seconds(at), seconds(duration))),
             },
-            ..Setup::default()
+            ..SimConfig::default()
         })
     }
 
-    fn serve(&self, sweep: &Sweep<'_>) -> Result<Vec<Point>, Failure> {
+    fn run_sweep(&self, sweep: &Sweep<'_>) -> Result<Vec<SweepPoint>, CliError> {
         let (workers, gateways) = (sweep.base.workers, sweep.base.gateways);
-        let total = sweep.asked.len();
+        let total = sweep.trace.len();
         let mut capacity = 0.0;
-        let paces: Vec<Pace> = if !self.concurrency.is_empty() {
-            self.concurrency.iter().map(|most| Pace::Closed((*most).max(1))).collect()
+        let load_levels: Vec<ArrivalMode> = if !self.concurrency.is_empty() {
+            self.concurrency.iter().map(|limit| ArrivalMode::ClosedLoop((*limit).max(1))).collect()
         } else if !self.speedup.is_empty() {
-            self.speedup.iter().map(|speedup| Pace::Speedup(*speedup)).collect()
+            self.speedup.iter().map(|speedup| ArrivalMode::Speedup(*speedup)).collect()
         } else if !self.load.is_empty() {
-            self.load.iter().map(|load| Pace::Load(*load)).collect()
+            self.load.iter().map(|load| ArrivalMode::Load(*load)).collect()
         } else if self.trace.is_some() {
-            [0.5, 0.7, 0.8, 0.9, 1.0, 1.2].map(Pace::Load).to_vec()
+            [0.5, 0.7, 0.8, 0.9, 1.0, 1.2].map(ArrivalMode::Load).to_vec()
         } else {
-            vec![Pace::Speedup(1.0)]
+            vec![ArrivalMode::Speedup(1.0)]
         };
         println!("{workers} workers, {gateways} gateways, {total} requests, seed {}", self.seed);
-        if matches!(paces.first(), Some(Pace::Load(_))) {
-            capacity = sweep.capacity(shown("capacity", total)).map_err(Failure::failed)?;
+        if matches!(load_levels.first(), Some(ArrivalMode::Load(_))) {
+            capacity = sweep.measure_capacity(progress_reporter("capacity", total)).map_err(CliError::failed)?;
             println!("capacity {capacity:.2} requests/s");
         }
         let mut points = Vec::new();
-        for pace in paces {
+        for level in load_levels {
             for policy in &self.policy {
-                let name = format!("{pace:?} {}", policy.as_str());
-                points.push(sweep.run(*policy, pace, capacity, shown(&name, total)).map_err(Failure::failed)?);
+                let name = format!("{level:?} {}", policy.as_str());
+                points.push(sweep.run(*policy, level, capacity, progress_reporter(&name, total)).map_err(CliError::failed)?);
             }
         }
         Ok(points)
     }
 
-    fn write(&self, report: &Report) -> Result<(), Failure> {
-        let wrote = |flag: &str, path: &Path, text: String| {
-            std::fs::write(path, text).map_err(|error| Failure::Failed(format!("{flag} {}: {error}", path.display())))
+    fn write_report(&self, report: &ReplayReport) -> Result<(), CliError> {
+        let write_file = |flag: &str, path: &Path, text: String| {
+            std::fs::write(path, text).map_err(|error| CliError::Failed(format!("{flag} {}: {error}", path.display())))
         };
         if let Some(path) = &self.json {
-            wrote("--json", path, serde_json::to_string_pretty(report).map_err(Failure::failed)?)?;
+            write_file("--json", path, serde_json::to_string_pretty(report).map_err(CliError::failed)?)?;
         }
         if let Some(path) = &self.svg {
             let first = report.points.first().map(|point| (point.workers, point.gateways));
-            let own: Vec<Point> =
+            let sweep_points: Vec<SweepPoint> =
                 report.points.iter().filter(|point| Some((point.workers, point.gateways)) == first).cloned().collect();
             let (workers, gateways) = first.unwrap_or_default();
-            wrote("--svg", path, svg(&own, &format!("{}: {workers} workers, {gateways} gateways", report.traffic)))?;
+            write_file("--svg", path, render_svg(&sweep_points, &format!("{}: {workers} workers, {gateways} gateways", report.traffic)))?;
         }
         Ok(())
     }
 }
 
-/// Shows on a terminal, twice a second, how far a run is.
-fn shown(name: &str, total: usize) -> impl FnMut(usize, Duration) + use<> {
-    let (name, terminal, mut last) = (name.to_owned(), std::io::stderr().is_terminal(), Instant::now());
-    move |ended, now| {
-        if terminal && last.elapsed() >= Duration::from_millis(500) {
-            last = Instant::now();
-            eprint!("\r\x1b[K{name}: {ended} of {total} ended after {:.0} s\r", now.as_secs_f64());
+/// Returns a callback that prints progress every 500 ms if standard error is a terminal.
+fn progress_reporter(name: &str, total: usize) -> impl FnMut(usize, Duration) + use<> {
+    let (name, is_terminal, mut last_update) = (name.to_owned(), std::io::stderr().is_terminal(), Instant::now());
+    move |finished, now| {
+        if is_terminal && last_update.elapsed() >= Duration::from_millis(500) {
+            last_update = Instant::now();
+            eprint!("\r\x1b[K{name}: {finished} of {total} requests finished after {:.0} s\r", now.as_secs_f64());
         }
     }
 }
 
-fn freeze(text: &str) -> Result<(f64, f64), String> {
+fn parse_freeze(text: &str) -> Result<(f64, f64), String> {
     let number = |part: &str| part.parse::<f64>().ok().filter(|number| (0.0..=1e9).contains(number));
-    let parts = text.split_once(':').and_then(|(at, lasts)| Some((number(at)?, number(lasts)?)));
+    let parts = text.split_once(':').and_then(|(at, duration)| Some((number(at)?, number(duration)?)));
     parts.ok_or_else(|| "must be SECS:FOR, for example 90:60".to_owned())
 }
 
-fn print(points: &[Point]) {
-    let head = [
+fn print_results(points: &[SweepPoint]) {
+    let columns = [
         "load", "policy", "rate", "ttft p50", "p90", "p99", "ideal", "itl p50", "p90", "p99", "e2e p50", "p90", "p99",
-        "good", "hit", "next", "cov", "regret", "alone", "failed",
+        "goodput", "hit", "follow-up", "cov", "regret", "fallbacks", "failed",
     ];
-    let mut out = table::table(&head);
-    let three = |q: &Quantiles, digits: usize| [q.p50, q.p90, q.p99].map(|ms| format!("{ms:.digits$}"));
-    for Point { load, policy, rate, summary, .. } in points {
+    let mut out = table::with_columns(&columns);
+    let format_quantiles = |q: &Quantiles, digits: usize| [q.p50, q.p90, q.p99].map(|ms| format!("{ms:.digits$}"));
+    for SweepPoint { load, policy, rate, summary, .. } in points {
         let mut row = vec![table::or_dash(load.map(|load| format!("{load:.2}"))), policy.clone(), format!("{rate:.1}")];
-        row.extend(three(&summary.ttft, 0));
+        row.extend(format_quantiles(&summary.ttft, 0));
         row.push(format!("{:.0}", summary.ttft_ideal.p99));
-        row.extend(three(&summary.itl, 1));
-        row.extend(three(&summary.e2e, 0));
-        let shares = [summary.goodput, summary.hit_rate, summary.follow_up_share, summary.load_cov];
-        row.extend(shares.map(|share| format!("{share:.3}")));
+        row.extend(format_quantiles(&summary.itl, 1));
+        row.extend(format_quantiles(&summary.e2e, 0));
+        let ratios = [summary.goodput, summary.hit_rate, summary.follow_up_share, summary.load_cov];
+        row.extend(ratios.map(|ratio| format!("{ratio:.3}")));
         row.push(format!("{:.1}", summary.regret.mean));
         row.extend([summary.fallbacks, summary.failed].map(|count| count.to_string()));
         out.add_row(row);
@@ -354,8 +356,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_freeze_is_two_numbers() {
-        assert_eq!(freeze("90:60"), Ok((90.0, 60.0)));
-        assert!(freeze("90").is_err() && freeze("-1:2").is_err() && freeze("a:b").is_err());
+    fn parses_freeze_start_and_duration() {
+        assert_eq!(parse_freeze("90:60"), Ok((90.0, 60.0)));
+        assert!(parse_freeze("90").is_err() && parse_freeze("-1:2").is_err() && parse_freeze("a:b").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! `starling chat`: talk to the model in the terminal, through the gateway like any client.
+//! `starling chat`: a terminal chat client for the gateway's OpenAI API.
 
 use std::io::IsTerminal;
 use std::io::Write;
@@ -16,8 +16,8 @@ use serde_json::Value;
 use serde_json::json;
 
 use starling_backend_remote::sse;
-use super::error::Failure;
-use super::admin_args::local_node;
+use super::error::CliError;
+use super::admin_args::find_local_node;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,7 +34,7 @@ Exit codes: 0 success, 1 request failed, 3 no gateway reachable.";
 /// Chat with a model, streaming its responses.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Chat {
+pub(super) struct ChatArgs {
     /// Send one message and exit
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
@@ -64,60 +64,60 @@ pub(super) struct Chat {
     stats: bool,
 }
 
-/// How one answer ended.
-enum Answer {
-    Whole(String),
-    Stopped(String),
+/// Text received for one response.
+enum ChatOutput {
+    Complete(String),
+    Interrupted(String),
 }
 
 /// A conversation with one model at one gateway.
-struct Session {
+struct ChatSession {
     http: reqwest::Client,
     url: String,
     model: String,
     messages: Vec<Value>,
-    options: Chat,
+    options: ChatArgs,
 }
 
-impl Chat {
-    pub(super) async fn run(self) -> Result<(), Failure> {
+impl ChatArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
         let piped = self.message.is_none() && !std::io::stdin().is_terminal();
         let message = match &self.message {
             Some(text) => Some(text.clone()),
-            None if piped => Some(std::io::read_to_string(std::io::stdin()).map_err(Failure::failed)?),
+            None if piped => Some(std::io::read_to_string(std::io::stdin()).map_err(CliError::failed)?),
             None => None,
         };
         if message.as_ref().is_some_and(|text| text.trim().is_empty()) {
-            return Err(Failure::Usage("the message is empty".to_owned()));
+            return Err(CliError::Usage("the message is empty".to_owned()));
         }
-        let mut session = Session::open(self).await?;
+        let mut session = ChatSession::open(self).await?;
         match message {
-            Some(text) if piped => session.ask(text.trim()).await,
-            Some(text) => session.ask(&text).await,
-            None => session.converse().await,
+            Some(text) if piped => session.send_message(text.trim()).await,
+            Some(text) => session.send_message(&text).await,
+            None => session.run_interactive().await,
         }
     }
 
-    fn url(&self) -> Result<String, Failure> {
+    fn gateway_url(&self) -> Result<String, CliError> {
         if let Some(url) = &self.url {
             return Ok(base_url(url));
         }
-        let node = local_node(self.data_dir.clone())?;
+        let node = find_local_node(self.data_dir.clone())?;
         let http = node.http.ok_or_else(|| {
-            Failure::NoNode(format!(
-                "node {} has no gateway: give --url, or --data-dir of a node that has one",
+            CliError::Unreachable(format!(
+                "node {} has no gateway; pass --url or the --data-dir of a gateway node",
                 node.name
             ))
         })?;
         Ok(format!("http://{http}"))
     }
 
-    /// The key as a header that is never logged; no header without a key.
-    fn credentials(&self) -> Result<HeaderMap, Failure> {
+    /// Builds the authorization header, marked sensitive to keep it out of logs.
+    fn auth_headers(&self) -> Result<HeaderMap, CliError> {
         let mut headers = HeaderMap::new();
         if let Some(key) = &self.api_key {
             let value = HeaderValue::from_str(&format!("Bearer {key}"));
-            let mut value = value.map_err(|_| Failure::Usage("--api-key: visible ASCII characters only".to_owned()))?;
+            let mut value = value.map_err(|_| CliError::Usage("--api-key: visible ASCII characters only".to_owned()))?;
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
         }
@@ -125,22 +125,22 @@ impl Chat {
     }
 }
 
-/// The gateway's address without `/v1`; without a scheme it is http.
+/// Strips a trailing `/v1` and defaults the scheme to `http`.
 fn base_url(text: &str) -> String {
     let text = text.trim().trim_end_matches('/').trim_end_matches("/v1").trim_end_matches('/');
     if text.contains("://") { text.to_owned() } else { format!("http://{text}") }
 }
 
-impl Session {
-    async fn open(options: Chat) -> Result<Self, Failure> {
-        let url = options.url()?;
+impl ChatSession {
+    async fn open(options: ChatArgs) -> Result<Self, CliError> {
+        let url = options.gateway_url()?;
         let http = reqwest::Client::builder()
             .no_proxy()
             .connect_timeout(Duration::from_secs(5))
-            .default_headers(options.credentials()?);
-        // Without TLS the system's certificates, which may be missing, are not read.
+            .default_headers(options.auth_headers()?);
+        // Plain HTTP skips loading the system certificates, which may be missing.
         let http = if url.starts_with("https:") { http } else { http.tls_certs_only([]) };
-        let http = http.build().map_err(Failure::failed)?;
+        let http = http.build().map_err(CliError::failed)?;
         let model = match &options.model {
             Some(model) => model.clone(),
             None => first_model(&http, &url).await?,
@@ -149,15 +149,15 @@ impl Session {
         Ok(Self { http, url, model, messages, options })
     }
 
-    async fn converse(&mut self) -> Result<(), Failure> {
-        eprintln!("{} at {}. Ctrl-C ends an answer, Ctrl-D ends the chat.", self.model, self.url);
-        while let Some(text) = prompt().await? {
+    async fn run_interactive(&mut self) -> Result<(), CliError> {
+        eprintln!("{} at {}. Ctrl-C cancels a response, Ctrl-D exits.", self.model, self.url);
+        while let Some(text) = read_input_line().await? {
             if text.trim().is_empty() {
                 continue;
             }
-            // A refusal (too long, say) is no reason to lose the conversation.
-            if let Err(failure) = self.ask(text.trim()).await {
-                eprintln!("{failure}");
+            // Keep the conversation if a request fails, for example because it is too long.
+            if let Err(error) = self.send_message(text.trim()).await {
+                eprintln!("{error}");
                 self.messages.pop();
             }
         }
@@ -165,8 +165,8 @@ impl Session {
         Ok(())
     }
 
-    /// One message and its answer, both kept.
-    async fn ask(&mut self, text: &str) -> Result<(), Failure> {
+    /// Sends a message and appends it and the response to the history.
+    async fn send_message(&mut self, text: &str) -> Result<(), CliError> {
         self.messages.push(json!({"role": "user", "content": text}));
         let mut body = json!({
             "model": self.model,
@@ -178,70 +178,70 @@ impl Session {
         if let Some(temperature) = self.options.temperature {
             body["temperature"] = json!(temperature);
         }
-        let answer = self.stream(&body).await?;
-        let (Answer::Whole(text) | Answer::Stopped(text)) = answer;
+        let output = self.stream_response(&body).await?;
+        let (ChatOutput::Complete(text) | ChatOutput::Interrupted(text)) = output;
         self.messages.push(json!({"role": "assistant", "content": text}));
         Ok(())
     }
 
-    /// Prints the answer as it comes. Dropping the response on Ctrl-C cancels it at the worker.
-    async fn stream(&self, body: &Value) -> Result<Answer, Failure> {
-        let begun = Instant::now();
+    /// Prints output as it arrives. Ctrl-C drops the response, which cancels the request at the
+    /// worker.
+    async fn stream_response(&self, body: &Value) -> Result<ChatOutput, CliError> {
+        let started = Instant::now();
         let request = self.http.post(format!("{}/v1/chat/completions", self.url)).json(body).send();
-        let response = request.await.map_err(|e| Failure::NoNode(format!("{}: {}", self.url, plain(&e))))?;
+        let response = request.await.map_err(|e| CliError::Unreachable(format!("{}: {}", self.url, format_error_chain(&e))))?;
         if !response.status().is_success() {
-            return Err(refusal(response).await);
+            return Err(response_error(response).await);
         }
-        let mut events = sse::Events::default();
+        let mut events = sse::SseDecoder::default();
         let mut text = String::new();
-        let mut stats = Stats { begun, first: None, prompt: 0, tokens: 0 };
+        let mut stats = ResponseStats { started, first_token_at: None, prompt_tokens: 0, output_tokens: 0 };
         let mut chunks = response.bytes_stream();
         loop {
             let chunk = tokio::select! {
                 _ = tokio::signal::ctrl_c() => {
                     println!();
-                    return Ok(Answer::Stopped(text));
+                    return Ok(ChatOutput::Interrupted(text));
                 }
                 chunk = chunks.next() => chunk,
             };
-            let Some(chunk) = chunk else { return Err(Failure::failed("the stream broke off before its end")) };
-            let chunk = chunk.map_err(|e| Failure::Failed(format!("the stream broke off: {}", plain(&e))))?;
+            let Some(chunk) = chunk else { return Err(CliError::failed("response stream ended unexpectedly")) };
+            let chunk = chunk.map_err(|e| CliError::Failed(format!("response stream failed: {}", format_error_chain(&e))))?;
             let mut payloads = Vec::new();
-            events.push(&chunk, &mut payloads).map_err(Failure::failed)?;
+            events.push(&chunk, &mut payloads).map_err(CliError::failed)?;
             for payload in payloads {
                 let data = String::from_utf8_lossy(&payload);
                 if data == "[DONE]" {
                     println!();
                     stats.print(self.options.stats);
-                    return Ok(Answer::Whole(text));
+                    return Ok(ChatOutput::Complete(text));
                 }
-                self.show(&data, &mut text, &mut stats)?;
+                self.print_event(&data, &mut text, &mut stats)?;
             }
         }
     }
 
-    /// Prints the text of one event.
-    fn show(&self, data: &str, text: &mut String, stats: &mut Stats) -> Result<(), Failure> {
-        let event: Event = serde_json::from_str(data).map_err(|e| Failure::Failed(format!("{e}: {data}")))?;
+    fn print_event(&self, data: &str, text: &mut String, stats: &mut ResponseStats) -> Result<(), CliError> {
+        let event: CompletionChunk = serde_json::from_str(data).map_err(|e| CliError::Failed(format!("{e}: {data}")))?;
         if let Some(error) = event.error {
             println!();
-            return Err(Failure::Failed(error.message));
+            return Err(CliError::Failed(error.message));
         }
         if let Some(usage) = event.usage {
-            (stats.prompt, stats.tokens) = (usage.prompt_tokens, usage.completion_tokens);
+            (stats.prompt_tokens, stats.output_tokens) = (usage.prompt_tokens, usage.completion_tokens);
         }
         for choice in event.choices {
-            let Some(new) = choice.delta.content.filter(|new| !new.is_empty()) else { continue };
-            stats.first.get_or_insert_with(Instant::now);
-            text.push_str(&new);
-            print!("{new}");
+            let Some(content) = choice.delta.content.filter(|content| !content.is_empty()) else { continue };
+            stats.first_token_at.get_or_insert_with(Instant::now);
+            text.push_str(&content);
+            print!("{content}");
         }
-        std::io::stdout().flush().map_err(Failure::failed)
+        std::io::stdout().flush().map_err(CliError::failed)
     }
 }
 
 #[derive(Deserialize)]
-struct Event {
+struct CompletionChunk {
     #[serde(default)]
     choices: Vec<Choice>,
     usage: Option<Usage>,
@@ -269,65 +269,65 @@ struct ErrorBody {
     message: String,
 }
 
-struct Stats {
-    begun: Instant,
-    first: Option<Instant>,
-    prompt: u64,
-    tokens: u64,
+struct ResponseStats {
+    started: Instant,
+    first_token_at: Option<Instant>,
+    prompt_tokens: u64,
+    output_tokens: u64,
 }
 
-impl Stats {
-    fn print(&self, wanted: bool) {
-        let (true, Some(first)) = (wanted, self.first) else { return };
-        let wait = first.duration_since(self.begun).as_millis();
-        // The first token ends the wait; the rate is that of the tokens after it.
+impl ResponseStats {
+    fn print(&self, enabled: bool) {
+        let (true, Some(first)) = (enabled, self.first_token_at) else { return };
+        let ttft_ms = first.duration_since(self.started).as_millis();
+        // Decode throughput excludes the first token.
         let secs = first.elapsed().as_secs_f64();
         #[expect(clippy::cast_precision_loss, reason = "token counts are far below 2^52")]
-        let rate = if secs > 0.0 { self.tokens.saturating_sub(1) as f64 / secs } else { 0.0 };
+        let rate = if secs > 0.0 { self.output_tokens.saturating_sub(1) as f64 / secs } else { 0.0 };
         eprintln!(
-            "prompt {} tokens, first token {wait} ms, answer {} tokens, {rate:.1} tokens/s",
-            self.prompt, self.tokens
+            "prompt {} tokens, TTFT {ttft_ms} ms, output {} tokens, {rate:.1} tokens/s",
+            self.prompt_tokens, self.output_tokens
         );
     }
 }
 
-/// One line from the terminal; `None` at Ctrl-D. Ctrl-C gives a new prompt.
-async fn prompt() -> Result<Option<String>, Failure> {
-    // The terminal can only be read by a thread that blocks; the read goes on while Ctrl-C is answered.
+/// Reads a line, or returns `None` on Ctrl-D. Ctrl-C prints a new prompt.
+async fn read_input_line() -> Result<Option<String>, CliError> {
+    // The blocking read cannot be canceled, so it continues across Ctrl-C.
     let mut line = tokio::task::spawn_blocking(|| {
         let mut text = String::new();
         std::io::stdin().read_line(&mut text).map(|bytes| (bytes > 0).then_some(text))
     });
     loop {
         eprint!("> ");
-        std::io::stderr().flush().map_err(Failure::failed)?;
+        std::io::stderr().flush().map_err(CliError::failed)?;
         tokio::select! {
-            _ = tokio::signal::ctrl_c() => eprintln!("  (Ctrl-D ends)"),
-            line = &mut line => return line.map_err(Failure::failed)?.map_err(Failure::failed),
+            _ = tokio::signal::ctrl_c() => eprintln!("  (Ctrl-D to exit)"),
+            line = &mut line => return line.map_err(CliError::failed)?.map_err(CliError::failed),
         }
     }
 }
 
-async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, Failure> {
+async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliError> {
     let response = http.get(format!("{url}/v1/models")).timeout(Duration::from_secs(10)).send().await;
-    let response = response.map_err(|e| Failure::NoNode(format!("{url}: {}", plain(&e))))?;
+    let response = response.map_err(|e| CliError::Unreachable(format!("{url}: {}", format_error_chain(&e))))?;
     if !response.status().is_success() {
-        return Err(refusal(response).await);
+        return Err(response_error(response).await);
     }
-    let list: Value = response.json().await.map_err(|e| Failure::Failed(plain(&e)))?;
+    let list: Value = response.json().await.map_err(|e| CliError::Failed(format_error_chain(&e)))?;
     let first = list["data"][0]["id"].as_str().map(str::to_owned);
-    first.ok_or_else(|| Failure::failed("the gateway serves no model yet: no worker is ready"))
+    first.ok_or_else(|| CliError::failed("the gateway serves no model yet: no worker is ready"))
 }
 
-/// The message of an error answer.
-async fn refusal(response: reqwest::Response) -> Failure {
+/// Extracts the message from an error response.
+async fn response_error(response: reqwest::Response) -> CliError {
     let status = response.status();
     let body: Value = response.json().await.unwrap_or_default();
-    Failure::Failed(body["error"]["message"].as_str().map_or_else(|| status.to_string(), str::to_owned))
+    CliError::Failed(body["error"]["message"].as_str().map_or_else(|| status.to_string(), str::to_owned))
 }
 
-/// A transport error with its cause, in one line.
-fn plain(error: &reqwest::Error) -> String {
+/// Formats an error and its sources on one line.
+fn format_error_chain(error: &reqwest::Error) -> String {
     use std::error::Error;
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_is_found_however_its_address_is_written() {
+    fn base_url_is_normalized() {
         for text in ["127.0.0.1:8000", "http://127.0.0.1:8000/", "http://127.0.0.1:8000/v1", " 127.0.0.1:8000/v1/ "] {
             assert_eq!(base_url(text), "http://127.0.0.1:8000");
         }

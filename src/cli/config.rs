@@ -3,7 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 
-use super::error::Failure;
+use super::error::CliError;
 use super::node_flags::NodeFlags;
 use super::admin_args::print_json;
 use super::table;
@@ -34,7 +34,7 @@ Exit codes: 0 success, 2 invalid configuration.";
 /// Print the effective configuration and the source of each value.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct ShowConfig {
+pub(super) struct ConfigArgs {
     /// Show the defaults of `starling join` instead of `starling up`
     #[arg(long)]
     join: bool,
@@ -47,9 +47,9 @@ pub(super) struct ShowConfig {
 
 /// One setting in JSON.
 #[derive(Debug, Serialize)]
-struct Row {
+struct SettingRow {
     name: &'static str,
-    /// `None` when it is derived at start; `derived` says how.
+    /// `None` if the value is derived at startup, as described by `derived`.
     value: Option<String>,
     source: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -57,26 +57,27 @@ struct Row {
     help: &'static str,
 }
 
-impl ShowConfig {
-    pub(super) fn run(self) -> Result<(), Failure> {
+impl ConfigArgs {
+    pub(super) fn run(self) -> Result<(), CliError> {
         let layered = Config::layers(self.join, self.flags.file, &self.flags.values)?;
-        // Every value must be right by itself; whether they work together depends on the place where a node starts.
+        // Validate individual values only. The remaining checks depend on the machine that runs the
+        // node.
         Config::from_layers(self.join, &layered)?;
         let rows = SETTINGS.iter().map(|setting| {
-            let said = layered.get(setting.name);
+            let configured = layered.get(setting.name);
             let derived = if self.join { setting.join } else { setting.up };
-            Row {
+            SettingRow {
                 name: setting.name,
-                value: said.map(|value| value.text.clone()),
-                source: said.map_or_else(|| "default".to_owned(), |value| value.source.to_string()),
-                derived: said.is_none().then(|| derived.trim_matches(['<', '>'])),
+                value: configured.map(|value| value.text.clone()),
+                source: configured.map_or_else(|| "default".to_owned(), |value| value.source.to_string()),
+                derived: configured.is_none().then(|| derived.trim_matches(['<', '>'])),
                 help: setting.help,
             }
         });
         if self.json {
             return print_json(&rows.collect::<Vec<_>>());
         }
-        let mut out = table::table(&["setting", "value", "from"]);
+        let mut out = table::with_columns(&["setting", "value", "source"]);
         for row in rows {
             let value = row.value.unwrap_or_else(|| format!("({})", row.derived.unwrap_or("-")));
             out.add_row([row.name.to_owned(), value, row.source]);

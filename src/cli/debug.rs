@@ -1,35 +1,35 @@
-//! `starling debug`: faults on request, to watch the supervision work.
+//! `starling debug`: fault injection for testing supervision.
 
 use clap::Args;
 use clap::Subcommand;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use crate::admin::op;
 
 /// Inject faults to test supervision.
 #[derive(Debug, Args)]
-pub(super) struct Debug {
+pub(super) struct DebugArgs {
     #[command(subcommand)]
-    what: What,
+    command: DebugCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum DebugCommand {
     /// Make an actor panic on its next message; `starling actors --json` lists actor paths
     Panic {
         /// The actor's path
         path: String,
         #[command(flatten)]
-        inspect: Inspect,
+        admin: AdminArgs,
     },
 }
 
-impl Debug {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let What::Panic { path, inspect } = self.what;
-        let body = rmp_serde::to_vec_named(&path).map_err(Failure::failed)?;
-        let found: bool = inspect.ask(op::PANIC, body).await?;
-        if found { Ok(()) } else { Err(Failure::Failed(format!("no actor {path:?} on that node"))) }
+impl DebugArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let DebugCommand::Panic { path, admin } = self.command;
+        let body = rmp_serde::to_vec_named(&path).map_err(CliError::failed)?;
+        let found: bool = admin.call(op::PANIC, body).await?;
+        if found { Ok(()) } else { Err(CliError::Failed(format!("no actor {path:?} on that node"))) }
     }
 }

@@ -1,12 +1,12 @@
-//! `starling drain`: a worker takes nothing new and what runs there goes on elsewhere.
+//! `starling drain`: stops admission at a worker and migrates its running requests.
 
 use std::time::Duration;
 use std::time::Instant;
 
 use clap::Args;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use crate::admin::op;
 
@@ -24,36 +24,35 @@ Exit codes: 0 success, 1 timeout or unknown worker, 2 usage error, 3 no node rea
 /// Drain a worker: stop admitting requests and migrate the running ones.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Drain {
+pub(super) struct DrainArgs {
     /// The worker, as NODE/INDEX
     worker: String,
     /// Maximum time to wait for the drain to complete
     #[arg(long, default_value_t = 30, value_name = "SECS")]
     wait: u64,
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-/// How often the worker is asked.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Drain {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let until = Instant::now() + Duration::from_secs(self.wait.min(86_400));
-        let body = rmp_serde::to_vec(&(&self.worker, ())).map_err(Failure::failed)?;
-        let left = loop {
-            let left: u64 = self.inspect.ask(op::DRAIN, body.clone()).await?;
-            if left == 0 || Instant::now() >= until {
-                break left;
+impl DrainArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let deadline = Instant::now() + Duration::from_secs(self.wait.min(86_400));
+        let body = rmp_serde::to_vec(&(&self.worker, ())).map_err(CliError::failed)?;
+        let in_flight = loop {
+            let in_flight: u64 = self.admin.call(op::DRAIN, body.clone()).await?;
+            if in_flight == 0 || Instant::now() >= deadline {
+                break in_flight;
             }
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
-        if self.inspect.json {
-            print_json(&left)?;
+        if self.admin.json {
+            print_json(&in_flight)?;
         } else {
-            println!("{} takes nothing new; {left} requests in flight", self.worker);
+            println!("{} stopped admitting requests; {in_flight} requests in flight", self.worker);
         }
-        let done = left == 0 || self.wait == 0;
-        if done { Ok(()) } else { Err(Failure::failed(format!("{left} requests are still in flight"))) }
+        let done = in_flight == 0 || self.wait == 0;
+        if done { Ok(()) } else { Err(CliError::failed(format!("{in_flight} requests are still in flight"))) }
     }
 }

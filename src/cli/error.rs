@@ -1,35 +1,35 @@
 //! Subcommand errors and their exit codes.
 
 
-/// Why a verb failed, by exit code.
+/// A subcommand error.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
-    /// 1: the work itself failed.
+pub(super) enum CliError {
+    /// The operation failed (exit code 1).
     #[error("{0}")]
     Failed(String),
-    /// 2: the caller must change the command line or the configuration.
+    /// The arguments or configuration are invalid (exit code 2).
     #[error("{0}")]
     Usage(String),
-    /// 3: nobody answered.
+    /// No node is reachable (exit code 3).
     #[error("{0}")]
-    NoNode(String),
+    Unreachable(String),
 }
 
-impl Failure {
+impl CliError {
     pub(super) fn failed(error: impl std::fmt::Display) -> Self {
         Self::Failed(error.to_string())
     }
 
-    pub(super) fn code(&self) -> u8 {
+    pub(super) fn exit_code(&self) -> u8 {
         match self {
             Self::Failed(_) => 1,
             Self::Usage(_) => 2,
-            Self::NoNode(_) => 3,
+            Self::Unreachable(_) => 3,
         }
     }
 }
 
-impl From<crate::config::ConfigError> for Failure {
+impl From<crate::config::ConfigError> for CliError {
     fn from(error: crate::config::ConfigError) -> Self {
         Self::Usage(error.to_string())
     }

@@ -1,10 +1,10 @@
-//! `starling fault`: makes a simulated engine fail, while it runs.
+//! `starling fault`: injects a fault into a running simulated engine.
 
 use clap::Args;
-use starling_engine::simulated::faults::Fault;
+use starling_engine::simulated::faults::InjectedFault;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use crate::admin::op;
 
@@ -26,23 +26,23 @@ Exit codes: 0 success, 1 unknown or non-simulated worker, 2 usage error, 3 no no
 /// Inject a fault into a simulated engine.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct SetFault {
+pub(super) struct FaultArgs {
     /// The worker, as NODE/INDEX
     worker: String,
     /// none, hang, crash, slow=FACTOR, reject, wrong-events or output=IDS
-    fault: Fault,
+    fault: InjectedFault,
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl SetFault {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let body = rmp_serde::to_vec(&(&self.worker, &self.fault)).map_err(Failure::failed)?;
-        let before: Fault = self.inspect.ask(op::FAULT, body).await?;
-        if self.inspect.json {
-            return print_json(&before);
+impl FaultArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let body = rmp_serde::to_vec(&(&self.worker, &self.fault)).map_err(CliError::failed)?;
+        let previous: InjectedFault = self.admin.call(op::FAULT, body).await?;
+        if self.admin.json {
+            return print_json(&previous);
         }
-        println!("{}: {before} before, {} now", self.worker, self.fault);
+        println!("{}: {previous} before, {} now", self.worker, self.fault);
         Ok(())
     }
 }

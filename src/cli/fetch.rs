@@ -1,8 +1,8 @@
-//! `starling fetch`: a model into the cache before a node needs it.
+//! `starling fetch`: downloads a model into the Hugging Face cache.
 
 use clap::Args;
 
-use super::error::Failure;
+use super::error::CliError;
 use crate::config::Config;
 use crate::config::DEFAULT_MODEL;
 use crate::node::model_loader;
@@ -24,7 +24,7 @@ Exit codes: 0 success, 1 download failed, 2 invalid model name.";
 /// Download a model from the Hugging Face Hub and print its directory.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Fetch {
+pub(super) struct FetchArgs {
     /// ORG/NAME or ORG/NAME@REVISION
     #[arg(default_value = DEFAULT_MODEL)]
     model: String,
@@ -33,18 +33,18 @@ pub(super) struct Fetch {
     engine: String,
 }
 
-impl Fetch {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        // The simulated engine reads as little as those elsewhere do, and needs no address.
+impl FetchArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        // The simulated engine needs the same files as a remote engine but requires no URL.
         let engine = if self.engine == "embedded" { "embedded" } else { "simulated" };
         let flags = [("model", self.model), ("role", "worker".to_owned()), ("engine", engine.to_owned())];
         let config = Config::load(false, None, &flags)?;
-        crate::node::logging::start(config.log, &config.log_level).map_err(Failure::failed)?;
-        let mut progress = LoadProgress::begin(&model_loader::title(&config));
-        let place = model_loader::place(&config, &mut progress).await.map_err(Failure::failed)?;
+        crate::node::logging::init(config.log, &config.log_level).map_err(CliError::failed)?;
+        let mut progress = LoadProgress::start(&model_loader::display_name(&config));
+        let path = model_loader::resolve_path(&config, &mut progress).await.map_err(CliError::failed)?;
         drop(progress);
-        let place = place.ok_or_else(|| Failure::failed("there is no folder to keep it in"))?;
-        println!("{}", place.display());
+        let path = path.ok_or_else(|| CliError::failed("no model cache directory; set HF_HOME"))?;
+        println!("{}", path.display());
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
-//! `starling instances`: what the members offer.
+//! `starling instances`: lists the service directory.
 
 use clap::Args;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use super::table;
 use crate::admin::InstanceRow;
@@ -24,20 +24,20 @@ Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 /// List the instances of the cluster: workers, routers, gateways and registered services.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Instances {
+pub(super) struct InstancesArgs {
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl Instances {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let rows: Vec<InstanceRow> = self.inspect.ask(op::INSTANCES, Vec::new()).await?;
-        if self.inspect.json {
+impl InstancesArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let rows: Vec<InstanceRow> = self.admin.call(op::INSTANCES, Vec::new()).await?;
+        if self.admin.json {
             return print_json(&rows);
         }
         let columns =
-            ["endpoint", "node", "kind", "life", "node state", "routable", "capacity", "model", "version", "labels"];
-        let mut out = table::table(&columns);
+            ["endpoint", "node", "kind", "lifecycle", "node state", "routable", "capacity", "model", "version", "labels"];
+        let mut out = table::with_columns(&columns);
         for row in rows {
             out.add_row([
                 row.endpoint,

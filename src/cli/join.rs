@@ -1,10 +1,10 @@
-//! `starling join`: one more node of a cluster.
+//! `starling join`: starts a node that joins an existing cluster.
 
 use clap::Args;
 
-use super::error::Failure;
+use super::error::CliError;
 use super::node_flags::NodeFlags;
-use super::up::serve;
+use super::up::run_node;
 use crate::config::Config;
 
 const EXAMPLES: &str = "\
@@ -31,11 +31,11 @@ Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";
 
 /// Start a node and join an existing cluster.
 ///
-/// By default the node runs one worker. Nodes on the same machine get separate data directories and ports
-/// automatically. A node keeps its name when restarted with the same data directory.
+/// By default the node runs one worker. Nodes on the same machine get separate data directories and
+/// ports automatically. A node keeps its name when restarted with the same data directory.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Join {
+pub(super) struct JoinArgs {
     /// Seed nodes, as HOST:PORT or file:PATH; added to --seeds
     #[arg(value_name = "SEED")]
     members: Vec<String>,
@@ -43,14 +43,14 @@ pub(super) struct Join {
     flags: NodeFlags<true>,
 }
 
-impl Join {
-    pub(super) async fn run(self) -> Result<(), Failure> {
+impl JoinArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
         let mut flags = self.flags.values;
         if !self.members.is_empty() {
-            let said = flags.iter().position(|(name, _)| *name == "seeds").map(|at| flags.swap_remove(at).1);
-            let all = self.members.into_iter().chain(said).collect::<Vec<_>>().join(",");
-            flags.push(("seeds", all));
+            let flag_seeds = flags.iter().position(|(name, _)| *name == "seeds").map(|index| flags.swap_remove(index).1);
+            let seeds = self.members.into_iter().chain(flag_seeds).collect::<Vec<_>>().join(",");
+            flags.push(("seeds", seeds));
         }
-        serve(Config::load(true, self.flags.file, &flags)?).await
+        run_node(Config::load(true, self.flags.file, &flags)?).await
     }
 }

@@ -1,4 +1,4 @@
-//! `starling keys`: the cluster's secrets as files, and their roll through a running cluster.
+//! `starling keys`: generates, lists and rotates cluster keys.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use clap::Subcommand;
 use starling_cluster::security::ClusterKey;
 use starling_cluster::security::KeyRing;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
-use super::admin_args::local_node;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
+use super::admin_args::find_local_node;
 use super::admin_args::print_json;
 use super::table;
 use crate::config;
-use crate::admin::KeysAsk;
-use crate::admin::KeysTold;
+use crate::admin::KeysRequest;
+use crate::admin::KeysResponse;
 use crate::admin::op;
 use crate::node::data_dir::KEY_FILE;
 
@@ -42,19 +42,19 @@ Keys are never printed, logged or sent outside TLS. Key IDs are not secret.
 
 Exit codes: 0 success, 1 failed on at least one node, 2 usage error, 3 no node reachable.";
 
-/// The node tries each member three times, and twice over.
-const ANSWER_WITHIN: Duration = Duration::from_secs(40);
+/// Allows for two rounds of three attempts per member.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Generate, list and rotate cluster keys.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Keys {
+pub(super) struct KeysArgs {
     #[command(subcommand)]
-    what: What,
+    command: KeysCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum KeysCommand {
     /// Print the path of the local node's key file
     Path {
         /// Data directory of the node
@@ -69,79 +69,78 @@ enum What {
     /// List the keys that each node accepts; * marks the active key
     List {
         #[command(flatten)]
-        inspect: Inspect,
+        admin: AdminArgs,
     },
     /// Add a key to every node
     Add {
         /// Key file from `starling keys new` [default: generate a key]
         file: Option<PathBuf>,
         #[command(flatten)]
-        inspect: Inspect,
+        admin: AdminArgs,
     },
     /// Activate a key on every node
     Use {
         /// The key's id, 8 hex digits
         id: String,
         #[command(flatten)]
-        inspect: Inspect,
+        admin: AdminArgs,
     },
     /// Remove an inactive key from every node
     Remove {
         /// The key's id, 8 hex digits
         id: String,
         #[command(flatten)]
-        inspect: Inspect,
+        admin: AdminArgs,
     },
 }
 
-impl Keys {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        match self.what {
-            What::New { file } => ClusterKey::generate().store(&file).map_err(Failure::failed),
-            What::Path { data_dir } => path(data_dir),
-            What::List { inspect } => list(&inspect).await,
-            What::Add { file, inspect } => {
+impl KeysArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        match self.command {
+            KeysCommand::New { file } => ClusterKey::generate().store(&file).map_err(CliError::failed),
+            KeysCommand::Path { data_dir } => print_key_path(data_dir),
+            KeysCommand::List { admin } => list_keys(&admin).await,
+            KeysCommand::Add { file, admin } => {
                 let text = file.map(|file| KeyRing::load(&file).map(|ring| KeyRing::from(ring.primary()).to_text()));
-                let text = text.transpose().map_err(|error| Failure::Usage(error.to_string()))?;
-                step(&inspect, KeysAsk::Add(text), "added").await
+                let text = text.transpose().map_err(|error| CliError::Usage(error.to_string()))?;
+                run_rotation_step(&admin, KeysRequest::Add(text), "added").await
             }
-            What::Use { id, inspect } => step(&inspect, KeysAsk::Use(checked(id)?), "in use").await,
-            What::Remove { id, inspect } => step(&inspect, KeysAsk::Remove(checked(id)?), "removed").await,
+            KeysCommand::Use { id, admin } => run_rotation_step(&admin, KeysRequest::Use(validate_key_id(id)?), "in use").await,
+            KeysCommand::Remove { id, admin } => run_rotation_step(&admin, KeysRequest::Remove(validate_key_id(id)?), "removed").await,
         }
     }
 }
 
-fn path(data_dir: Option<PathBuf>) -> Result<(), Failure> {
-    let file = local_node(data_dir.clone()).map(|node| node.key_file);
+fn print_key_path(data_dir: Option<PathBuf>) -> Result<(), CliError> {
+    let file = find_local_node(data_dir.clone()).map(|node| node.key_file);
     let file = file.or_else(|error| {
-        let path = data_dir.or_else(config::data_home).map(|dir| dir.join(KEY_FILE));
+        let path = data_dir.or_else(config::default_data_dir).map(|dir| dir.join(KEY_FILE));
         path.filter(|path| path.exists()).ok_or(error)
     })?;
     println!("{}", file.display());
     Ok(())
 }
 
-/// The id, if it looks like one.
-fn checked(id: String) -> Result<String, Failure> {
+fn validate_key_id(id: String) -> Result<String, CliError> {
     match id.parse::<starling_cluster::security::KeyId>() {
         Ok(_) => Ok(id),
-        Err(error) => Err(Failure::Usage(format!("{id:?}: {error}"))),
+        Err(error) => Err(CliError::Usage(format!("{id:?}: {error}"))),
     }
 }
 
-async fn ask(inspect: &Inspect, ask: &KeysAsk) -> Result<KeysTold, Failure> {
-    let body = rmp_serde::to_vec_named(ask).map_err(Failure::failed)?;
-    inspect.ask_within(op::KEYS, body, ANSWER_WITHIN).await
+async fn call_keys(admin: &AdminArgs, request: &KeysRequest) -> Result<KeysResponse, CliError> {
+    let body = rmp_serde::to_vec_named(request).map_err(CliError::failed)?;
+    admin.call_with_timeout(op::KEYS, body, ROTATION_TIMEOUT).await
 }
 
-async fn list(inspect: &Inspect) -> Result<(), Failure> {
-    let told = ask(inspect, &KeysAsk::List).await?;
-    if inspect.json {
-        print_json(&told)?;
-        return all_took(&told, "do not say what they hold");
+async fn list_keys(admin: &AdminArgs) -> Result<(), CliError> {
+    let response = call_keys(admin, &KeysRequest::List).await?;
+    if admin.json {
+        print_json(&response)?;
+        return ensure_all_succeeded(&response, "failed to report their keys");
     }
-    let mut out = table::table(&["node", "version", "in use", "accepted", "result"]);
-    for row in &told.nodes {
+    let mut out = table::with_columns(&["node", "version", "in use", "accepted", "result"]);
+    for row in &response.nodes {
         out.add_row([
             row.node.clone(),
             table::or_dash(row.version),
@@ -151,17 +150,17 @@ async fn list(inspect: &Inspect) -> Result<(), Failure> {
         ]);
     }
     table::print(out);
-    all_took(&told, "do not say what they hold")
+    ensure_all_succeeded(&response, "failed to report their keys")
 }
 
-async fn step(inspect: &Inspect, what: KeysAsk, done: &str) -> Result<(), Failure> {
-    let told = ask(inspect, &what).await?;
-    if inspect.json {
-        print_json(&told)?;
-        return all_took(&told, "have not taken it");
+async fn run_rotation_step(admin: &AdminArgs, request: KeysRequest, action: &str) -> Result<(), CliError> {
+    let response = call_keys(admin, &request).await?;
+    if admin.json {
+        print_json(&response)?;
+        return ensure_all_succeeded(&response, "failed to apply the change");
     }
-    let mut out = table::table(&["node", "before", "after", "result"]);
-    for row in &told.nodes {
+    let mut out = table::with_columns(&["node", "before", "after", "result"]);
+    for row in &response.nodes {
         out.add_row([
             row.node.clone(),
             table::or_dash(row.before.as_ref()),
@@ -170,14 +169,14 @@ async fn step(inspect: &Inspect, what: KeysAsk, done: &str) -> Result<(), Failur
         ]);
     }
     table::print(out);
-    println!("key {} {done}", table::or_dash(told.key.as_ref()));
-    all_took(&told, "have not taken it")
+    println!("key {} {action}", table::or_dash(response.key.as_ref()));
+    ensure_all_succeeded(&response, "failed to apply the change")
 }
 
-fn all_took(told: &KeysTold, what: &str) -> Result<(), Failure> {
-    let failed = told.failed();
+fn ensure_all_succeeded(response: &KeysResponse, description: &str) -> Result<(), CliError> {
+    let failed = response.failed_nodes();
     if failed.is_empty() {
         return Ok(());
     }
-    Err(Failure::Failed(format!("{} of {} nodes {what}: {}", failed.len(), told.nodes.len(), failed.join(", "))))
+    Err(CliError::Failed(format!("{} of {} nodes {description}: {}", failed.len(), response.nodes.len(), failed.join(", "))))
 }

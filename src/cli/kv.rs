@@ -1,13 +1,13 @@
-//! `starling kv`: the caches of every worker, tier by tier.
+//! `starling kv`: shows KV cache statistics per worker and tier.
 
 use clap::Args;
-use starling_actors::kv_cache_stats::CacheRow;
+use starling_actors::kv_cache_stats::CacheTierStats;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use super::table;
-use crate::admin::Caches;
+use crate::admin::CachesResponse;
 use crate::admin::op;
 
 const EXAMPLES: &str = "\
@@ -19,62 +19,62 @@ Blocks evicted from the device pool are offloaded to the host and disk tiers
 (--kv-host-size, --kv-disk-dir) and loaded back when that beats recomputing them.
 
 Columns:
-  HIT     device: fraction of prompt tokens served from any tier
-          host, disk: fraction of device misses served from this tier
-  LOST    blocks evicted or rejected
-  FAULTS  blocks with read, write or checksum errors
-  LATE    requests that timed out waiting for a tier and recomputed
+  HIT RATE  device: fraction of prompt tokens served from any tier
+            host, disk: fraction of device misses served from this tier
+  DROPPED   blocks evicted or rejected
+  ERRORS    blocks with read, write or checksum errors
+  TIMEOUTS  requests that timed out waiting for a tier and recomputed
 
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 /// Show the KV caches of every worker: pools, tiers, hit rates, bandwidths.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Kv {
+pub(super) struct KvArgs {
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl Kv {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let all: Caches = self.inspect.ask(op::CACHES, Vec::new()).await?;
-        for missing in &all.missing {
-            eprintln!("no answer from {}: {}", missing.node, missing.reason);
+impl KvArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let response: CachesResponse = self.admin.call(op::CACHES, Vec::new()).await?;
+        for missing in &response.missing {
+            eprintln!("no response from {}: {}", missing.node, missing.reason);
         }
-        if self.inspect.json {
-            return print_json(&all);
+        if self.admin.json {
+            return print_json(&response);
         }
         let columns =
-            ["worker", "tier", "blocks", "of", "size", "hit", "stored", "lost", "faults", "late", "to device"];
-        let mut out = table::table(&columns);
-        for row in &all.caches {
-            out.add_row(cells(row));
+            ["worker", "tier", "blocks", "capacity", "size", "hit rate", "stored", "dropped", "errors", "timeouts", "load bandwidth"];
+        let mut out = table::with_columns(&columns);
+        for row in &response.caches {
+            out.add_row(format_row(row));
         }
         table::print(out);
         Ok(())
     }
 }
 
-fn cells(row: &CacheRow) -> [String; 11] {
-    let below = row.tier != "device";
-    let only_below = |value: u64| table::or_dash(below.then_some(value));
+fn format_row(row: &CacheTierStats) -> [String; 11] {
+    let is_offload_tier = row.tier != "device";
+    let offload_cell = |value: u64| table::or_dash(is_offload_tier.then_some(value));
     [
         row.worker.clone(),
         row.tier.clone(),
         row.blocks.to_string(),
         row.blocks_max.to_string(),
-        table::or_dash((row.block_bytes > 0).then(|| size(row.blocks as f64 * row.block_bytes as f64))),
-        table::or_dash(row.hit_share().map(|share| format!("{:.1} %", share * 100.0))),
-        only_below(row.stored),
-        only_below(row.evicted + row.refused),
-        only_below(row.faults),
-        only_below(row.late),
-        table::or_dash((row.bytes_per_second > 0.0).then(|| format!("{}/s", size(row.bytes_per_second)))),
+        table::or_dash((row.block_bytes > 0).then(|| format_bytes(row.blocks as f64 * row.block_bytes as f64))),
+        table::or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0))),
+        offload_cell(row.stored),
+        offload_cell(row.evicted + row.refused),
+        offload_cell(row.faults),
+        offload_cell(row.late),
+        table::or_dash((row.bytes_per_second > 0.0).then(|| format!("{}/s", format_bytes(row.bytes_per_second)))),
     ]
 }
 
-/// Bytes in a unit that leaves one to four digits: `368 KiB`, `1.2 GiB`.
-fn size(mut bytes: f64) -> String {
+/// Formats a size with a binary unit, such as `368 KiB` or `1.2 GiB`.
+fn format_bytes(mut bytes: f64) -> String {
     for unit in ["B", "KiB", "MiB"] {
         if bytes < 1_024.0 {
             return format!("{bytes:.0} {unit}");
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_short() {
-        assert_eq!([size(0.0), size(2_048.0), size(5.0e9)], ["0 B", "2 KiB", "4.7 GiB"]);
+    fn formats_bytes_with_binary_units() {
+        assert_eq!([format_bytes(0.0), format_bytes(2_048.0), format_bytes(5.0e9)], ["0 B", "2 KiB", "4.7 GiB"]);
     }
 }

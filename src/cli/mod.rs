@@ -1,8 +1,8 @@
-//! The command line: one file a verb, each turning its arguments into one call and its result into an exit code.
+//! The command-line interface, with one module per subcommand.
 //!
-//! Called by `main`. Standard output carries only what scripts read (the `ready` line, tables, JSON, the text of an
-//! answer); everything else goes to standard error.
-#![expect(clippy::print_stdout, reason = "the command line is the part that prints")]
+//! Results (the `ready` line, tables, JSON, model output) go to standard output. Diagnostics go to
+//! standard error.
+#![expect(clippy::print_stdout, reason = "the CLI prints results to standard output")]
 
 mod error;
 mod actors;
@@ -27,7 +27,7 @@ mod table;
 mod up;
 mod why;
 
-use error::Failure;
+use error::CliError;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -62,84 +62,85 @@ Environment:
 
 /// Distributed LLM inference serving.
 ///
-/// Nodes discover each other by gossip and authenticate with a shared key. Each node runs any of three roles: a gateway
-/// serves the OpenAI-compatible API, a router performs KV-aware routing, and a worker runs an inference engine.
+/// Nodes discover each other by gossip and authenticate with a shared key. Each node runs any of
+/// three roles: a gateway serves the OpenAI-compatible API, a router performs KV-aware routing, and
+/// a worker runs an inference engine.
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, after_long_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    Up(up::Up),
-    Join(join::Join),
-    Nodes(nodes::Nodes),
-    Instances(instances::Instances),
-    Actors(actors::Actors),
-    Role(role::SetRole),
-    Fault(fault::SetFault),
-    Drain(drain::Drain),
-    Requests(requests::Requests),
-    Why(why::Why),
-    Chat(chat::Chat),
-    Fetch(fetch::Fetch),
-    Bench(bench::Bench),
-    Config(config::ShowConfig),
-    Keys(keys::Keys),
-    Kv(kv::Kv),
-    Plan(plan::ShowPlan),
+enum CliCommand {
+    Up(up::UpArgs),
+    Join(join::JoinArgs),
+    Nodes(nodes::NodesArgs),
+    Instances(instances::InstancesArgs),
+    Actors(actors::ActorsArgs),
+    Role(role::RoleArgs),
+    Fault(fault::FaultArgs),
+    Drain(drain::DrainArgs),
+    Requests(requests::RequestsArgs),
+    Why(why::WhyArgs),
+    Chat(chat::ChatArgs),
+    Fetch(fetch::FetchArgs),
+    Bench(bench::BenchArgs),
+    Config(config::ConfigArgs),
+    Keys(keys::KeysArgs),
+    Kv(kv::KvArgs),
+    Plan(plan::PlanArgs),
     #[command(hide = true)]
-    Debug(debug::Debug),
+    Debug(debug::DebugArgs),
 }
 
 
 
 
-/// Reads the command line, runs the verb, reports its failure in one line.
+/// Parses the command line, runs the subcommand and returns its exit code.
 #[must_use]
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("starling: no threads to run on: {error}");
+            eprintln!("starling: failed to start the async runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
-    let result = runtime.block_on(dispatch(cli.verb));
-    // A blocked read of standard input must not hold the process up.
+    let result = runtime.block_on(dispatch(cli.subcommand));
+    // A blocking read of standard input must not delay exit.
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("starling: {failure}");
-            ExitCode::from(failure.code())
+        Err(error) => {
+            eprintln!("starling: {error}");
+            ExitCode::from(error.exit_code())
         }
     }
 }
 
-async fn dispatch(verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Up(up) => Box::pin(up.run()).await,
-        Verb::Join(join) => Box::pin(join.run()).await,
-        Verb::Nodes(nodes) => nodes.run().await,
-        Verb::Instances(instances) => instances.run().await,
-        Verb::Actors(actors) => actors.run().await,
-        Verb::Role(role) => role.run().await,
-        Verb::Fault(fault) => fault.run().await,
-        Verb::Drain(drain) => drain.run().await,
-        Verb::Requests(requests) => requests.run().await,
-        Verb::Why(why) => why.run().await,
-        Verb::Bench(bench) => bench.run(),
-        Verb::Fetch(fetch) => fetch.run().await,
-        Verb::Chat(chat) => Box::pin(chat.run()).await,
-        Verb::Config(config) => config.run(),
-        Verb::Keys(keys) => keys.run().await,
-        Verb::Kv(kv) => kv.run().await,
-        Verb::Plan(plan) => plan.run().await,
-        Verb::Debug(debug) => debug.run().await,
+async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
+    match subcommand {
+        CliCommand::Up(up) => Box::pin(up.run()).await,
+        CliCommand::Join(join) => Box::pin(join.run()).await,
+        CliCommand::Nodes(nodes) => nodes.run().await,
+        CliCommand::Instances(instances) => instances.run().await,
+        CliCommand::Actors(actors) => actors.run().await,
+        CliCommand::Role(role) => role.run().await,
+        CliCommand::Fault(fault) => fault.run().await,
+        CliCommand::Drain(drain) => drain.run().await,
+        CliCommand::Requests(requests) => requests.run().await,
+        CliCommand::Why(why) => why.run().await,
+        CliCommand::Bench(bench) => bench.run(),
+        CliCommand::Fetch(fetch) => fetch.run().await,
+        CliCommand::Chat(chat) => Box::pin(chat.run()).await,
+        CliCommand::Config(config) => config.run(),
+        CliCommand::Keys(keys) => keys.run().await,
+        CliCommand::Kv(kv) => kv.run().await,
+        CliCommand::Plan(plan) => plan.run().await,
+        CliCommand::Debug(debug) => debug.run().await,
     }
 }
 
@@ -150,16 +151,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn every_verb_has_a_long_help_with_examples() {
+    fn every_subcommand_help_has_examples() {
         let mut command = Cli::command();
-        for verb in command.get_subcommands_mut().filter(|verb| !verb.is_hide_set()) {
-            let help = verb.render_long_help().to_string();
-            assert!(help.contains("Example"), "{} has no example", verb.get_name());
+        for subcommand in command.get_subcommands_mut().filter(|subcommand| !subcommand.is_hide_set()) {
+            let help = subcommand.render_long_help().to_string();
+            assert!(help.contains("Example"), "{} has no example", subcommand.get_name());
         }
     }
 

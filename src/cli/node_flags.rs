@@ -1,4 +1,4 @@
-//! The flags of `up`, `join` and `config`, made from the table of settings.
+//! Generates the flags of `up`, `join` and `config` from the settings table.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ use clap::value_parser;
 use crate::config::settings::SETTINGS;
 use crate::config::settings::Setting;
 
-/// What was said on the command line, as (setting, text). `JOIN` picks which verb's defaults the help shows.
+/// Parsed flags as `(setting, value)` pairs. `JOIN` selects the defaults shown in the help.
 #[derive(Debug, Default)]
 pub(super) struct NodeFlags<const JOIN: bool> {
     pub(super) file: Option<PathBuf>,
@@ -21,14 +21,14 @@ pub(super) struct NodeFlags<const JOIN: bool> {
 }
 
 impl<const JOIN: bool> NodeFlags<JOIN> {
-    fn argument(setting: &'static Setting) -> Arg {
+    fn build_arg(setting: &'static Setting) -> Arg {
         let default = if JOIN { setting.join } else { setting.up };
         let default = default.trim_matches(['<', '>']);
         let long = format!(
             "{}.\n\nMust be {}. Default: {default}. Environment: {}.",
             setting.help,
             setting.rule,
-            setting.variable()
+            setting.env_var()
         );
         Arg::new(setting.name)
             .long(setting.name)
@@ -48,7 +48,7 @@ impl<const JOIN: bool> Args for NodeFlags<JOIN> {
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
             .help("TOML configuration file with one key per flag; overrides STARLING_CONFIG");
-        SETTINGS.iter().fold(command.arg(file), |command, setting| command.arg(Self::argument(setting)))
+        SETTINGS.iter().fold(command.arg(file), |command, setting| command.arg(Self::build_arg(setting)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -66,10 +66,10 @@ impl<const JOIN: bool> FromArgMatches for NodeFlags<JOIN> {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         self.file = matches.get_one::<PathBuf>("config").cloned();
         for setting in SETTINGS {
-            let said: Vec<&str> =
+            let occurrences: Vec<&str> =
                 matches.get_many::<String>(setting.name).unwrap_or_default().map(String::as_str).collect();
-            if !said.is_empty() {
-                self.values.push((setting.name, said.join(",")));
+            if !occurrences.is_empty() {
+                self.values.push((setting.name, occurrences.join(",")));
             }
         }
         Ok(())

@@ -1,9 +1,9 @@
-//! `starling nodes`: who is in the cluster.
+//! `starling nodes`: lists cluster members.
 
 use clap::Args;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use super::table;
 use crate::admin::NodeRow;
@@ -29,21 +29,21 @@ Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 /// List the cluster members known to a node.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Nodes {
+pub(super) struct NodesArgs {
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl Nodes {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let rows: Vec<NodeRow> = self.inspect.ask(op::NODES, Vec::new()).await?;
-        if self.inspect.json {
+impl NodesArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let rows: Vec<NodeRow> = self.admin.call(op::NODES, Vec::new()).await?;
+        if self.admin.json {
             return print_json(&rows);
         }
-        let columns = ["name", "state", "life", "boot", "address", "http", "roles", "instances", "labels", "software"];
-        let mut out = table::table(&columns);
+        let columns = ["name", "state", "lifecycle", "incarnation", "address", "http", "roles", "instances", "labels", "software"];
+        let mut out = table::with_columns(&columns);
         for row in rows {
-            let name = row.clash.map_or(row.name.clone(), |rival| format!("{} (also {rival})", row.name));
+            let name = row.name_conflict.map_or(row.name.clone(), |conflict| format!("{} (also {conflict})", row.name));
             out.add_row([
                 name,
                 row.state,

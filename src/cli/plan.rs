@@ -1,16 +1,16 @@
-//! `starling plan`: how many workers each model needs and what the planner does about it.
+//! `starling plan`: shows desired replicas and autoscaling decisions per model.
 
 use clap::Args;
-use starling_actors::planner::status::PlanRow;
-use starling_actors::planner::policy::Outlook;
-use starling_actors::planner::policy::decision::Figures;
-use starling_protocol::disagg::Role;
+use starling_actors::planner::status::ModelScalingStatus;
+use starling_actors::planner::policy::Evaluation;
+use starling_actors::planner::policy::decision::LoadMetrics;
+use starling_protocol::disagg::WorkerRole;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use super::table;
-use crate::admin::Plans;
+use crate::admin::PlansResponse;
 use crate::admin::op;
 
 const EXAMPLES: &str = "\
@@ -20,9 +20,10 @@ Examples:
   starling up --planner act --planner-ttft-ms 300 --planner-max-replicas 6 \\
       --planner-hook /usr/local/bin/scale-workers
 
-One router is the planner leader for each model, with automatic failover. NEED is
-the number of workers required to meet the latency targets. USE is utilization:
+One router is the planner leader for each model, with automatic failover. REQUIRED
+is the number of workers needed to meet the latency targets. UTIL is utilization:
 of worker time for prefill, and of the largest batch within the target for decode.
+TTFT and ITL are shown as p50/p99.
 
 --planner advise (the default) only reports decisions. --planner act switches
 workers between prefill and decode, and scales them through --planner-hook.
@@ -34,27 +35,27 @@ Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 /// Show the desired replicas and autoscaling decisions for each model.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct ShowPlan {
+pub(super) struct PlanArgs {
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl ShowPlan {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let all: Plans = self.inspect.ask(op::PLAN, Vec::new()).await?;
-        for missing in &all.missing {
-            eprintln!("no answer from {}: {}", missing.node, missing.reason);
+impl PlanArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let response: PlansResponse = self.admin.call(op::PLAN, Vec::new()).await?;
+        for missing in &response.missing {
+            eprintln!("no response from {}: {}", missing.node, missing.reason);
         }
-        if self.inspect.json {
-            return print_json(&all);
+        if self.admin.json {
+            return print_json(&response);
         }
         let columns = [
             "model",
             "role",
-            "now",
-            "wanted",
-            "need",
-            "use",
+            "current",
+            "desired",
+            "required",
+            "util",
             "requests/s",
             "waiting",
             "ttft ms",
@@ -62,47 +63,47 @@ impl ShowPlan {
             "mode",
             "leader",
         ];
-        let mut out = table::table(&columns);
-        all.plans.iter().flat_map(cells).for_each(|row| {
+        let mut out = table::with_columns(&columns);
+        response.plans.iter().flat_map(format_rows).for_each(|row| {
             out.add_row(row);
         });
         table::print(out);
-        for plan in &all.plans {
+        for plan in &response.plans {
             println!();
-            said(plan).iter().for_each(|line| println!("{line}"));
+            decision_lines(plan).iter().for_each(|line| println!("{line}"));
         }
         Ok(())
     }
 }
 
-/// A row for each role that the model has or should have.
-fn cells(plan: &PlanRow) -> Vec<[String; 12]> {
-    let Some(outlook) = &plan.outlook else { return vec![blank(plan)] };
-    let figures = &outlook.figures;
-    let roles = [Role::Both, Role::Prefill, Role::Decode].into_iter();
-    let there = roles.filter(|role| outlook.now.count(*role) + outlook.wanted.count(*role) > 0);
-    let row = |role: Role| {
-        let (need, used) = side(outlook, role);
+/// Returns one row per role with current or desired workers.
+fn format_rows(plan: &ModelScalingStatus) -> Vec<[String; 12]> {
+    let Some(evaluation) = &plan.evaluation else { return vec![placeholder_row(plan)] };
+    let metrics = &evaluation.metrics;
+    let roles = [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode].into_iter();
+    let active_roles = roles.filter(|role| evaluation.current.count(*role) + evaluation.desired.count(*role) > 0);
+    let row = |role: WorkerRole| {
+        let (required, utilization) = role_demand(evaluation, role);
         [
             plan.model.clone(),
             role.to_string(),
-            outlook.now.count(role).to_string(),
-            outlook.wanted.count(role).to_string(),
-            format!("{need:.1}"),
-            used,
-            format!("{:.1}", figures.rate),
-            figures.waiting.to_string(),
-            seen(figures.ttft_p50_ms, figures.ttft_p99_ms, plan.ttft_ms),
-            seen(figures.itl_p50_ms, figures.itl_p99_ms, plan.itl_ms),
+            evaluation.current.count(role).to_string(),
+            evaluation.desired.count(role).to_string(),
+            format!("{required:.1}"),
+            utilization,
+            format!("{:.1}", metrics.rate),
+            metrics.waiting.to_string(),
+            format_latency(metrics.ttft_p50_ms, metrics.ttft_p99_ms, plan.ttft_ms),
+            format_latency(metrics.itl_p50_ms, metrics.itl_p99_ms, plan.itl_ms),
             plan.mode.to_string(),
             plan.leader.clone(),
         ]
     };
-    there.map(row).collect()
+    active_roles.map(row).collect()
 }
 
-/// Before the first look.
-fn blank(plan: &PlanRow) -> [String; 12] {
+/// Returns the row shown before the planner's first evaluation.
+fn placeholder_row(plan: &ModelScalingStatus) -> [String; 12] {
     let mut row = [(); 12].map(|()| "-".to_owned());
     row[0].clone_from(&plan.model);
     row[10] = plan.mode.to_string();
@@ -110,44 +111,43 @@ fn blank(plan: &PlanRow) -> [String; 12] {
     row
 }
 
-/// Workers that a role's work takes, and how far those that are there are used.
-fn side(outlook: &Outlook, role: Role) -> (f64, String) {
-    let Figures { prefill_use, decode_use, .. } = outlook.figures;
-    let share = |of: f64| format!("{:.0} %", of * 100.0);
+/// Returns a role's required worker count and formatted utilization.
+fn role_demand(evaluation: &Evaluation, role: WorkerRole) -> (f64, String) {
+    let LoadMetrics { prefill_utilization, decode_utilization, .. } = evaluation.metrics;
+    let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
     match role {
-        Role::Both if !outlook.now.has_specialists() => {
-            let need = outlook.need.prefill + outlook.need.decode;
-            (need, format!("{} + {}", share(prefill_use), share(decode_use)))
+        WorkerRole::Both if !evaluation.current.is_disaggregated() => {
+            let required = evaluation.demand.prefill + evaluation.demand.decode;
+            (required, format!("{} + {}", percent(prefill_utilization), percent(decode_utilization)))
         }
-        // What those of one role leave over.
-        Role::Both => {
-            let over = |need: f64, own: u32| (need - f64::from(own)).max(0.0);
-            let need = over(outlook.need.prefill, outlook.now.prefill) + over(outlook.need.decode, outlook.now.decode);
-            (need, "-".to_owned())
+        // Aggregated workers cover the demand that dedicated workers cannot.
+        WorkerRole::Both => {
+            let shortfall = |required: f64, dedicated: u32| (required - f64::from(dedicated)).max(0.0);
+            let required = shortfall(evaluation.demand.prefill, evaluation.current.prefill) + shortfall(evaluation.demand.decode, evaluation.current.decode);
+            (required, "-".to_owned())
         }
-        Role::Prefill => (outlook.need.prefill, share(prefill_use)),
-        Role::Decode => (outlook.need.decode, share(decode_use)),
+        WorkerRole::Prefill => (evaluation.demand.prefill, percent(prefill_utilization)),
+        WorkerRole::Decode => (evaluation.demand.decode, percent(decode_utilization)),
     }
 }
 
-/// The middle and the slowest in a hundred beside the target.
-fn seen(p50: Option<f64>, p99: Option<f64>, target: f64) -> String {
+fn format_latency(p50: Option<f64>, p99: Option<f64>, target: f64) -> String {
     match p50.zip(p99) {
-        Some((p50, p99)) => format!("{p50:.0}/{p99:.0} of {target:.0}"),
-        None => format!("- of {target:.0}"),
+        Some((p50, p99)) => format!("{p50:.0}/{p99:.0} (target {target:.0})"),
+        None => format!("- (target {target:.0})"),
     }
 }
 
-/// What it says now, and the decisions before.
-fn said(plan: &PlanRow) -> Vec<String> {
-    let now = plan.outlook.as_ref().map_or_else(
-        || "has not looked at a whole interval yet".to_owned(),
-        |outlook| format!("{}: {}", outlook.decision.action, outlook.decision.reason),
+/// Formats the current decision followed by the history.
+fn decision_lines(plan: &ModelScalingStatus) -> Vec<String> {
+    let current = plan.evaluation.as_ref().map_or_else(
+        || "waiting for the first full planner interval".to_owned(),
+        |evaluation| format!("{}: {}", evaluation.decision.action, evaluation.decision.reason),
     );
-    let mut lines = vec![format!("{}: {now}", plan.model)];
-    lines.extend(plan.past.iter().map(|past| {
-        let ago = table::duration(past.ago_secs);
-        format!("  {ago} ago, {}: {} ({})", past.outcome, past.action, past.reason)
+    let mut lines = vec![format!("{}: {current}", plan.model)];
+    lines.extend(plan.history.iter().map(|entry| {
+        let age = table::format_duration(entry.ago_secs);
+        format!("  {age} ago, {}: {} ({})", entry.outcome, entry.action, entry.reason)
     }));
     lines
 }
@@ -156,33 +156,33 @@ fn said(plan: &PlanRow) -> Vec<String> {
 mod tests {
     use std::time::Duration;
 
-    use starling_actors::planner::policy::Action;
-    use starling_actors::planner::policy::Decision;
-    use starling_actors::planner::policy::Fleet;
-    use starling_actors::planner::policy::Mode;
-    use starling_actors::planner::policy::capacity::Sides;
+    use starling_actors::planner::policy::ScalingAction;
+    use starling_actors::planner::policy::ScalingDecision;
+    use starling_actors::planner::policy::ReplicaCounts;
+    use starling_actors::planner::policy::PlannerMode;
+    use starling_actors::planner::policy::capacity::PhaseReplicas;
 
     use super::*;
 
-    fn plan() -> PlanRow {
-        let decision = Decision { action: Action::Hold, reason: "the workers suffice".to_owned() };
-        let now = Fleet { both: 0, prefill: 1, decode: 3 };
-        let figures = Figures {
+    fn plan() -> ModelScalingStatus {
+        let decision = ScalingDecision { action: ScalingAction::Hold, reason: "the workers suffice".to_owned() };
+        let current = ReplicaCounts { both: 0, prefill: 1, decode: 3 };
+        let metrics = LoadMetrics {
             rate: 2.04,
             ttft_p50_ms: Some(120.4),
             ttft_p99_ms: Some(480.0),
-            prefill_use: 0.5,
-            decode_use: 0.251,
-            ..Figures::default()
+            prefill_utilization: 0.5,
+            decode_utilization: 0.251,
+            ..LoadMetrics::default()
         };
-        let need = Sides { prefill: 0.62, decode: 0.9 };
-        let outlook = Outlook { decision, now, wanted: now, need, pressure: 0.62, figures, cools: Duration::ZERO };
-        PlanRow {
+        let required = PhaseReplicas { prefill: 0.62, decode: 0.9 };
+        let evaluation = Evaluation { decision, current, desired: current, demand: required, load_ratio: 0.62, metrics, cooldown_remaining: Duration::ZERO };
+        ModelScalingStatus {
             model: "m".to_owned(),
             leader: "a".to_owned(),
-            mode: Mode::Advise,
-            leads_secs: 70,
-            looked_secs: Some(3),
+            mode: PlannerMode::Advise,
+            leader_secs: 70,
+            evaluation_age_secs: Some(3),
             interval_secs: 10,
             ttft_ms: 500.0,
             itl_ms: 50.0,
@@ -190,18 +190,18 @@ mod tests {
             max: 8,
             predictor: "constant".to_owned(),
             hook: false,
-            outlook: Some(outlook),
-            past: Vec::new(),
+            evaluation: Some(evaluation),
+            history: Vec::new(),
         }
     }
 
     #[test]
-    fn a_model_has_a_row_for_each_of_its_roles() {
-        let rows = cells(&plan());
+    fn formats_one_row_per_role() {
+        let rows = format_rows(&plan());
         assert_eq!(rows.len(), 2);
         assert_eq!(rows[0][1..7], ["prefill", "1", "1", "0.6", "50 %", "2.0"]);
-        assert_eq!(rows[1][7..], ["0", "120/480 of 500", "- of 50", "advise", "a"]);
-        assert_eq!(said(&plan()), ["m: hold: the workers suffice"]);
-        assert_eq!(cells(&PlanRow { outlook: None, ..plan() })[0][1], "-");
+        assert_eq!(rows[1][7..], ["0", "120/480 (target 500)", "- (target 50)", "advise", "a"]);
+        assert_eq!(decision_lines(&plan()), ["m: hold: the workers suffice"]);
+        assert_eq!(format_rows(&ModelScalingStatus { evaluation: None, ..plan() })[0][1], "-");
     }
 }

@@ -1,10 +1,10 @@
-//! `starling role`: what a worker is for, changed while it runs.
+//! `starling role`: changes a worker's disaggregation role at runtime.
 
 use clap::Args;
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use crate::admin::op;
 
@@ -23,23 +23,23 @@ Exit codes: 0 success, 1 unknown worker, 2 usage error, 3 no node reachable.";
 /// Set a worker's role in disaggregated serving.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct SetRole {
+pub(super) struct RoleArgs {
     /// The worker, as NODE/INDEX
     worker: String,
     /// prefill, decode or both
-    role: Role,
+    role: WorkerRole,
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl SetRole {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let body = rmp_serde::to_vec(&(&self.worker, self.role)).map_err(Failure::failed)?;
-        let before: Role = self.inspect.ask(op::ROLE, body).await?;
-        if self.inspect.json {
-            return print_json(&before);
+impl RoleArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let body = rmp_serde::to_vec(&(&self.worker, self.role)).map_err(CliError::failed)?;
+        let previous: WorkerRole = self.admin.call(op::ROLE, body).await?;
+        if self.admin.json {
+            return print_json(&previous);
         }
-        println!("{}: {before} before, {} now", self.worker, self.role);
+        println!("{}: {previous} before, {} now", self.worker, self.role);
         Ok(())
     }
 }

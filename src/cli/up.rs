@@ -1,14 +1,14 @@
-//! `starling up`: a whole node in one process.
+//! `starling up`: runs a gateway, a router and workers in one process.
 
 use clap::Args;
 
-use super::error::Failure;
+use super::error::CliError;
 use super::node_flags::NodeFlags;
 use crate::config::Config;
-use crate::node::End;
+use crate::node::ExitReason;
 use crate::node::Node;
 use crate::node::StartError;
-use crate::node::shutdown::Ending;
+use crate::node::shutdown::ShutdownSignals;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,60 +36,61 @@ Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";
 
 /// Start the first node of a cluster, with a gateway, a router and workers.
 ///
-/// Generates the cluster key on first start (`cluster.key` in the data directory), loads the model and serves the
-/// OpenAI API on 127.0.0.1:8000. Add nodes with `starling join`.
+/// Generates the cluster key on first start (`cluster.key` in the data directory), loads the model
+/// and serves the OpenAI API on 127.0.0.1:8000. Add nodes with `starling join`.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Up {
+pub(super) struct UpArgs {
     #[command(flatten)]
     flags: NodeFlags<false>,
 }
 
-impl Up {
-    pub(super) async fn run(self) -> Result<(), Failure> {
+impl UpArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
         let config = Config::load(false, self.flags.file, &self.flags.values)?;
-        serve(config).await
+        run_node(config).await
     }
 }
 
-/// A node whose boot counter was lost is started again above the life that the cluster remembers; once is enough.
-const STARTS_MAX: usize = 3;
+/// A node that lost its boot counter restarts with a higher incarnation. One restart normally
+/// suffices.
+const MAX_START_ATTEMPTS: usize = 3;
 
-/// Runs a node from start to end; the same for `up` and `join`.
-pub(super) async fn serve(config: Config) -> Result<(), Failure> {
-    crate::node::logging::start(config.log, &config.log_level).map_err(Failure::failed)?;
-    let mut ending = Ending::listen().map_err(Failure::failed)?;
-    for _ in 1..STARTS_MAX {
-        match run_once(config.clone(), &mut ending).await? {
-            End::Outlived => tracing::warn!("the boot counter was lost and is raised now; the node is started again"),
-            end => return told(end),
+/// Runs a node until shutdown.
+pub(super) async fn run_node(config: Config) -> Result<(), CliError> {
+    crate::node::logging::init(config.log, &config.log_level).map_err(CliError::failed)?;
+    let mut signals = ShutdownSignals::listen().map_err(CliError::failed)?;
+    for _ in 1..MAX_START_ATTEMPTS {
+        match run_once(config.clone(), &mut signals).await? {
+            ExitReason::StaleIncarnation => tracing::warn!("boot counter was lost; restarting the node with a higher incarnation"),
+            reason => return exit_result(reason),
         }
     }
-    told(run_once(config, &mut ending).await?)
+    exit_result(run_once(config, &mut signals).await?)
 }
 
-async fn run_once(config: Config, ending: &mut Ending) -> Result<End, Failure> {
-    let banner = !config.join;
+async fn run_once(config: Config, signals: &mut ShutdownSignals) -> Result<ExitReason, CliError> {
+    let show_banner = !config.join;
     let node = tokio::select! {
         node = Box::pin(Node::start(config)) => node,
-        () = ending.signal() => return Err(Failure::failed("ended by a signal before it was ready")),
+        () = signals.recv() => return Err(CliError::failed("startup interrupted by a signal")),
     };
     let node = match node {
-        Err(StartError::Outlived(_)) => return Ok(End::Outlived),
-        node => node.map_err(Failure::failed)?,
+        Err(StartError::StaleIncarnation(_)) => return Ok(ExitReason::StaleIncarnation),
+        node => node.map_err(CliError::failed)?,
     };
-    let facts = node.facts();
-    if banner {
-        println!("{}", facts.banner());
+    let summary = node.summary();
+    if show_banner {
+        println!("{}", summary.banner());
     }
-    println!("{}", facts.ready_line());
-    Ok(Box::pin(node.run_until(ending)).await)
+    println!("{}", summary.ready_line());
+    Ok(Box::pin(node.run_until(signals)).await)
 }
 
-fn told(end: End) -> Result<(), Failure> {
-    match end {
-        End::InOrder => Ok(()),
-        End::AtOnce => Err(Failure::failed("ended at once by a second signal")),
-        End::Broken | End::Outlived => Err(Failure::failed("the node could not go on; the log says why")),
+fn exit_result(reason: ExitReason) -> Result<(), CliError> {
+    match reason {
+        ExitReason::Graceful => Ok(()),
+        ExitReason::Forced => Err(CliError::failed("shutdown forced by a second signal")),
+        ExitReason::Fatal | ExitReason::StaleIncarnation => Err(CliError::failed("node stopped after a fatal error; see the log for details")),
     }
 }

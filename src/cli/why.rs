@@ -1,16 +1,15 @@
-//! `starling why`: why a request went where it went, and what came of it.
+//! `starling why`: explains a request's routing decisions and outcome.
 
 use clap::Args;
 use starling_ids::RequestId;
-use starling_protocol::decision::Lower;
-use starling_protocol::decision::Receipt;
+use starling_protocol::decision::OffloadEstimate;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::disagg::KvSource;
 
-use super::error::Failure;
-use super::admin_args::Inspect;
+use super::error::CliError;
+use super::admin_args::AdminArgs;
 use super::admin_args::print_json;
 use super::table;
-use crate::admin::Why as Found;
 use crate::admin::op;
 
 const EXAMPLES: &str = "\
@@ -28,45 +27,45 @@ Exit codes: 0 success, 1 request not found, 2 usage error, 3 no node reachable."
 /// Explain the routing decision for a request.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
-pub(super) struct Why {
+pub(super) struct WhyArgs {
     /// Request ID from the x-request-id header (32 hex digits)
     request: RequestId,
     #[command(flatten)]
-    inspect: Inspect,
+    admin: AdminArgs,
 }
 
-impl Why {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let found: Found = self.inspect.ask(op::WHY, self.request.to_string().into_bytes()).await?;
-        for missing in &found.missing {
-            eprintln!("no answer from router {}: {}", missing.node, missing.reason);
+impl WhyArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let response: crate::admin::ExplainResponse = self.admin.call(op::WHY, self.request.to_string().into_bytes()).await?;
+        for missing in &response.missing {
+            eprintln!("no response from router {}: {}", missing.node, missing.reason);
         }
-        if self.inspect.json {
-            return print_json(&found);
+        if self.admin.json {
+            return print_json(&response);
         }
-        if found.receipts.is_empty() {
-            return Err(Failure::Failed(format!("no router remembers request {}", self.request)));
+        if response.receipts.is_empty() {
+            return Err(CliError::Failed(format!("no routing decision found for request {}", self.request)));
         }
-        for (router, receipt) in &found.receipts {
-            print_receipt(router, receipt);
+        for (router, record) in &response.receipts {
+            print_decision(router, record);
         }
         Ok(())
     }
 }
 
-#[allow(clippy::print_stdout, reason = "the answer of a verb")]
-fn print_receipt(router: &str, receipt: &Receipt) {
+#[allow(clippy::print_stdout, reason = "subcommand output")]
+fn print_decision(router: &str, record: &DecisionRecord) {
     println!(
-        "router {router}, policy {}: {} workers, prompt of {} tokens, {} as good as the cheapest",
-        receipt.policy, receipt.workers, receipt.prompt_tokens, receipt.near_equals
+        "router {router}, policy {}: {} workers, {} prompt tokens, {} candidates near the lowest cost",
+        record.policy, record.workers, record.prompt_tokens, record.near_equals
     );
-    let terms = term_names(receipt);
-    let mut head = vec!["", "worker", "hit blocks", "in flight", "queued tokens", "cost"];
-    head.extend(&terms);
-    let mut out = table::table(&head);
-    for (at, candidate) in receipt.candidates.iter().enumerate() {
+    let terms = term_names(record);
+    let mut columns = vec!["", "worker", "hit blocks", "in flight", "queued tokens", "cost"];
+    columns.extend(&terms);
+    let mut out = table::with_columns(&columns);
+    for (index, candidate) in record.candidates.iter().enumerate() {
         let mut row = vec![
-            if at == receipt.chosen { "chosen" } else { "" }.to_owned(),
+            if index == record.chosen { "chosen" } else { "" }.to_owned(),
             candidate.worker.to_string(),
             candidate.hit_blocks.to_string(),
             candidate.in_flight.to_string(),
@@ -80,42 +79,42 @@ fn print_receipt(router: &str, receipt: &Receipt) {
         out.add_row(row);
     }
     table::print(out);
-    for candidate in &receipt.candidates {
-        if let Some(lower) = &candidate.lower {
-            println!("{}", lower_line(&candidate.worker.to_string(), lower));
+    for candidate in &record.candidates {
+        if let Some(offloaded) = &candidate.lower {
+            println!("{}", format_offloaded_hits(&candidate.worker.to_string(), offloaded));
         }
     }
-    if receipt.waited_ms > 0.0 {
-        let what = if receipt.waited_for.is_empty() { "a worker with room" } else { &receipt.waited_for };
-        println!("it had waited {:.0} ms in the router's queue, for {what}", receipt.waited_ms);
+    if record.waited_ms > 0.0 {
+        let reason = if record.waited_for.is_empty() { "worker capacity" } else { &record.waited_for };
+        println!("queued at the router for {:.0} ms, waiting for {reason}", record.waited_ms);
     }
-    for (worker, breaker) in &receipt.cut_off {
-        println!("{worker} was passed over, it keeps failing: breaker {breaker}");
+    for (worker, breaker) in &record.cut_off {
+        println!("{worker} skipped after repeated failures: circuit breaker {breaker}");
     }
-    if let Some((decode, source)) = &receipt.source {
-        println!("{}, {decode} answers", source_line(source));
+    if let Some((decode, source)) = &record.source {
+        println!("{}, decode on {decode}", format_kv_source(source));
     }
-    if let Some((to, here, there)) = &receipt.shifted {
-        println!("it was asked to go on elsewhere: a step took {here:.0} ms here and would take {there:.0} ms at {to}");
+    if let Some((target, source_step_ms, target_step_ms)) = &record.shifted {
+        println!("migration requested: step time {source_step_ms:.0} ms, estimated {target_step_ms:.0} ms on {target}");
     }
-    match receipt.outcome {
+    match record.outcome {
         Some(outcome) => println!(
-            "came of it: {} of {} prompt tokens cached, first token after {:.0} ms, {} tokens in {:.0} ms, {} workers lost",
+            "outcome: {} of {} prompt tokens cached, TTFT {:.0} ms, {} output tokens in {:.0} ms, {} failovers",
             outcome.cached_tokens,
-            receipt.prompt_tokens,
+            record.prompt_tokens,
             outcome.ttft_ms,
             outcome.answer_tokens,
             outcome.total_ms,
             outcome.resumed
         ),
-        None => println!("came of it: it runs, or was refused or lost there"),
+        None => println!("outcome: not reported (still running, rejected or lost)"),
     }
 }
 
-/// Every term that some candidate has, in their order.
-fn term_names(receipt: &Receipt) -> Vec<&str> {
+/// Returns the distinct cost term names in order of first appearance.
+fn term_names(record: &DecisionRecord) -> Vec<&str> {
     let mut names: Vec<&str> = Vec::new();
-    for (name, _) in receipt.candidates.iter().flat_map(|candidate| &candidate.terms) {
+    for (name, _) in record.candidates.iter().flat_map(|candidate| &candidate.terms) {
         if !names.contains(&name.as_str()) {
             names.push(name);
         }
@@ -123,22 +122,22 @@ fn term_names(receipt: &Receipt) -> Vec<&str> {
     names
 }
 
-/// Who computes the prompt, or gives blocks of it, and from which of its tiers.
-fn source_line(source: &KvSource) -> String {
+/// Describes a remote prefill or a KV pull from a peer.
+fn format_kv_source(source: &KvSource) -> String {
     let KvSource { worker, compute, blocks, host, disk, reading_ms, .. } = source;
     if *compute {
-        return format!("{worker} computes the prompt ({blocks} blocks)");
+        return format!("remote prefill on {worker} ({blocks} blocks)");
     }
-    let tiers = [(*host, "its host memory"), (*disk, "its disk")].into_iter().filter(|(blocks, _)| *blocks > 0);
+    let tiers = [(*host, "host memory"), (*disk, "disk")].into_iter().filter(|(blocks, _)| *blocks > 0);
     let tiers: Vec<String> = tiers.map(|(blocks, tier)| format!("{blocks} from {tier}")).collect();
-    let read =
+    let tier_details =
         if tiers.is_empty() { String::new() } else { format!(", {}, read in {reading_ms} ms", tiers.join(" and ")) };
-    format!("{worker} gives its first blocks ({blocks} blocks{read})")
+    format!("prefix pulled from {worker} ({blocks} blocks{tier_details})")
 }
 
-/// What a candidate has on its slower tiers, and what was assumed of them.
-fn lower_line(worker: &str, lower: &Lower) -> String {
-    let Lower { host_blocks, disk_blocks, loaded, rates } = lower;
+/// Describes a candidate's offloaded blocks and their estimated load cost.
+fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
+    let OffloadEstimate { host_blocks, disk_blocks, loaded, rates } = offloaded;
     let mut tiers = Vec::new();
     if *host_blocks > 0 {
         tiers.push(format!("{host_blocks} blocks in host memory, {:.2} ms each", rates.host_ms));
@@ -149,13 +148,13 @@ fn lower_line(worker: &str, lower: &Lower) -> String {
             rates.disk_ms, rates.disk_wait_ms
         ));
     }
-    let rest = host_blocks + disk_blocks - loaded.min(&(host_blocks + disk_blocks));
-    let done = match (*loaded, rest) {
-        (0, _) => "computing them is sooner".to_owned(),
-        (_, 0) => "loading them is sooner than computing them".to_owned(),
-        (loaded, rest) => format!("loads {loaded}, computes {rest} sooner"),
+    let recomputed = host_blocks + disk_blocks - loaded.min(&(host_blocks + disk_blocks));
+    let choice = match (*loaded, recomputed) {
+        (0, _) => "recomputing is faster".to_owned(),
+        (_, 0) => "loading is faster than recomputing".to_owned(),
+        (loaded, recomputed) => format!("loads {loaded}, recomputes {recomputed}"),
     };
-    format!("{worker} has {}: {done}", tiers.join(" and "))
+    format!("{worker} has {}: {choice}", tiers.join(" and "))
 }
 
 #[cfg(test)]
@@ -168,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tiers_that_a_peer_gives_from_are_said() {
+    fn formats_kv_source_with_tiers() {
         let worker = WorkerId { node: NodeId::new("a").expect("name"), index: 0 };
         let mut source = KvSource {
             worker,
@@ -179,28 +178,28 @@ mod tests {
             disk: 0,
             reading_ms: 0,
         };
-        assert_eq!(source_line(&source), "a/0 gives its first blocks (93 blocks)");
+        assert_eq!(format_kv_source(&source), "prefix pulled from a/0 (93 blocks)");
         (source.host, source.disk, source.reading_ms) = (20, 40, 61);
         assert_eq!(
-            source_line(&source),
-            "a/0 gives its first blocks (93 blocks, 20 from its host memory and 40 from its disk, read in 61 ms)"
+            format_kv_source(&source),
+            "prefix pulled from a/0 (93 blocks, 20 from host memory and 40 from disk, read in 61 ms)"
         );
         source.compute = true;
-        assert_eq!(source_line(&source), "a/0 computes the prompt (93 blocks)");
+        assert_eq!(format_kv_source(&source), "remote prefill on a/0 (93 blocks)");
     }
 
     #[test]
-    fn what_was_assumed_of_slower_tiers_is_said() {
+    fn formats_offload_cost_estimates() {
         let rates = TierRates { host_ms: 0.1, disk_ms: 1.5, disk_wait_ms: 0.5, lends: true };
-        let mut lower = Lower { host_blocks: 60, disk_blocks: 30, loaded: 90, rates };
+        let mut offloaded = OffloadEstimate { host_blocks: 60, disk_blocks: 30, loaded: 90, rates };
         assert_eq!(
-            lower_line("a/0", &lower),
+            format_offloaded_hits("a/0", &offloaded),
             "a/0 has 60 blocks in host memory, 0.10 ms each and 30 blocks on disk, 1.50 ms each after 0.5 ms: \
-             loading them is sooner than computing them"
+             loading is faster than recomputing"
         );
-        lower.loaded = 60;
-        assert!(lower_line("a/0", &lower).ends_with("loads 60, computes 30 sooner"));
-        lower = Lower { host_blocks: 0, loaded: 0, ..lower };
-        assert!(lower_line("a/0", &lower).ends_with("after 0.5 ms: computing them is sooner"));
+        offloaded.loaded = 60;
+        assert!(format_offloaded_hits("a/0", &offloaded).ends_with("loads 60, recomputes 30"));
+        offloaded = OffloadEstimate { host_blocks: 0, loaded: 0, ..offloaded };
+        assert!(format_offloaded_hits("a/0", &offloaded).ends_with("after 0.5 ms: recomputing is faster"));
     }
 }

@@ -1,48 +1,45 @@
-//! Where models named on the Hugging Face hub come from and go: our settings over the variables of the hub's own tools.
+//! Resolves Hugging Face Hub options from settings and the standard `HF_*` environment variables.
 //!
-//! Called by [`super::Config`] and `starling fetch`. Reads `HF_ENDPOINT`, `HF_HUB_CACHE`, `HF_HOME`, `HF_TOKEN`, `HF_TOKEN_PATH`,
-//! `HF_HUB_OFFLINE`, `HF_HUB_ETAG_TIMEOUT` and `HF_HUB_DOWNLOAD_TIMEOUT`. Never: shows a token; that is no setting.
+//! The access token is not a setting, so `starling config` never prints it.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_hub::HubOptions;
-use starling_hub::Token;
+use starling_hub::AccessToken;
 
-/// The hub's address.
-const ENDPOINT: &str = "https://huggingface.co";
-/// Longest wait that can be asked for.
-const WAIT_SECS_MAX: f64 = 86_400.0;
+const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
+const MAX_TIMEOUT_SECS: f64 = 86_400.0;
 
-/// What the settings `hub-endpoint` and `download-dir` say, else what the variables say, else where the hub's tools look.
-/// `None` when there is no home folder to put a cache into.
-pub(super) fn options(
+/// Settings override environment variables, which override the `huggingface_hub` defaults. Returns
+/// `None` if no cache directory can be determined.
+pub(super) fn resolve_options(
     endpoint: Option<String>,
     cache: Option<PathBuf>,
-    variable: &dyn Fn(&str) -> Option<String>,
+    env_var: &dyn Fn(&str) -> Option<String>,
 ) -> Option<HubOptions> {
-    let said = |name: &str| variable(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
-    let folder = |name: &str| said(name).map(PathBuf::from);
-    let home = folder("HF_HOME")
-        .or_else(|| folder("XDG_CACHE_HOME").map(|cache| cache.join("huggingface")))
-        .or_else(|| folder("HOME").map(|home| home.join(".cache/huggingface")));
-    let cache = cache.or_else(|| folder("HF_HUB_CACHE")).or_else(|| home.as_ref().map(|home| home.join("hub")))?;
-    let token_file = folder("HF_TOKEN_PATH").or_else(|| home.map(|home| home.join("token")));
-    let kept = || Some(std::fs::read_to_string(token_file?).ok()?.trim().to_owned()).filter(|token| !token.is_empty());
-    let wait = |name: &str, secs: f64| {
-        let said = said(name).and_then(|text| text.parse::<f64>().ok()).filter(|secs| *secs > 0.0);
-        Duration::from_secs_f64(said.unwrap_or(secs).min(WAIT_SECS_MAX))
+    let env_text = |name: &str| env_var(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
+    let env_path = |name: &str| env_text(name).map(PathBuf::from);
+    let home = env_path("HF_HOME")
+        .or_else(|| env_path("XDG_CACHE_HOME").map(|cache| cache.join("huggingface")))
+        .or_else(|| env_path("HOME").map(|home| home.join(".cache/huggingface")));
+    let cache = cache.or_else(|| env_path("HF_HUB_CACHE")).or_else(|| home.as_ref().map(|home| home.join("hub")))?;
+    let token_file = env_path("HF_TOKEN_PATH").or_else(|| home.map(|home| home.join("token")));
+    let stored_token = || Some(std::fs::read_to_string(token_file?).ok()?.trim().to_owned()).filter(|token| !token.is_empty());
+    let env_timeout = |name: &str, default_secs: f64| {
+        let configured = env_text(name).and_then(|text| text.parse::<f64>().ok()).filter(|secs| *secs > 0.0);
+        Duration::from_secs_f64(configured.unwrap_or(default_secs).min(MAX_TIMEOUT_SECS))
     };
-    let endpoint = endpoint.or_else(|| said("HF_ENDPOINT")).unwrap_or_else(|| ENDPOINT.to_owned());
+    let endpoint = endpoint.or_else(|| env_text("HF_ENDPOINT")).unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
     Some(HubOptions {
         endpoint: endpoint.trim_end_matches('/').to_owned(),
         cache,
-        token: said("HF_TOKEN").or_else(kept).map(Token),
-        offline: said("HF_HUB_OFFLINE")
+        token: env_text("HF_TOKEN").or_else(stored_token).map(AccessToken),
+        offline: env_text("HF_HUB_OFFLINE")
             .is_some_and(|text| matches!(&*text.to_uppercase(), "1" | "ON" | "YES" | "TRUE")),
-        answer: wait("HF_HUB_ETAG_TIMEOUT", 30.0),
-        silence: wait("HF_HUB_DOWNLOAD_TIMEOUT", 60.0),
-        pause: Duration::from_secs(1),
+        metadata_timeout: env_timeout("HF_HUB_ETAG_TIMEOUT", 30.0),
+        read_timeout: env_timeout("HF_HUB_DOWNLOAD_TIMEOUT", 60.0),
+        initial_backoff: Duration::from_secs(1),
     })
 }
 
@@ -50,35 +47,35 @@ pub(super) fn options(
 mod tests {
     use super::*;
 
-    fn with(said: &[(&str, &str)]) -> Option<HubOptions> {
-        let look = |name: &str| said.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned());
-        options(None, None, &look)
+    fn options_from_env(vars: &[(&str, &str)]) -> Option<HubOptions> {
+        let lookup = |name: &str| vars.iter().find(|(key, _)| *key == name).map(|(_, text)| (*text).to_owned());
+        resolve_options(None, None, &lookup)
     }
 
     #[test]
-    fn the_cache_is_where_the_hubs_own_tools_look() {
-        let cache = |said: &[(&str, &str)]| with(said).unwrap().cache;
+    fn cache_dir_matches_huggingface_hub() {
+        let cache = |vars: &[(&str, &str)]| options_from_env(vars).unwrap().cache;
         let home = ("HOME", "/home/ada");
         assert_eq!(cache(&[home]), PathBuf::from("/home/ada/.cache/huggingface/hub"));
         assert_eq!(cache(&[home, ("XDG_CACHE_HOME", "/c")]), PathBuf::from("/c/huggingface/hub"));
         assert_eq!(cache(&[home, ("HF_HOME", "/hf")]), PathBuf::from("/hf/hub"));
         assert_eq!(cache(&[home, ("HF_HOME", "/hf"), ("HF_HUB_CACHE", "/models")]), PathBuf::from("/models"));
-        assert!(with(&[]).is_none());
+        assert!(options_from_env(&[]).is_none());
     }
 
     #[test]
-    fn token_endpoint_and_waits_come_from_the_same_variables_and_the_token_shows_nowhere() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("token"), "hf_kept\n").unwrap();
-        let home = ("HF_HOME", folder.path().to_str().unwrap());
-        let kept = with(&[home]).unwrap();
-        assert_eq!((kept.token, kept.endpoint.as_str()), (Some(Token("hf_kept".into())), ENDPOINT));
-        let more = [("HF_TOKEN", "hf_said"), ("HF_ENDPOINT", "http://mirror:1/hub/"), ("HF_HUB_OFFLINE", "yes")];
-        let waits = [("HF_HUB_ETAG_TIMEOUT", "1500000000"), ("HF_HUB_DOWNLOAD_TIMEOUT", "2.5")];
-        let options = with(&[&[home], &more[..], &waits[..]].concat()).unwrap();
+    fn reads_hf_variables_and_redacts_token() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("token"), "hf_kept\n").unwrap();
+        let home = ("HF_HOME", dir.path().to_str().unwrap());
+        let defaults = options_from_env(&[home]).unwrap();
+        assert_eq!((defaults.token, defaults.endpoint.as_str()), (Some(AccessToken("hf_kept".into())), DEFAULT_ENDPOINT));
+        let overrides = [("HF_TOKEN", "hf_env"), ("HF_ENDPOINT", "http://mirror:1/hub/"), ("HF_HUB_OFFLINE", "yes")];
+        let timeouts = [("HF_HUB_ETAG_TIMEOUT", "1500000000"), ("HF_HUB_DOWNLOAD_TIMEOUT", "2.5")];
+        let options = options_from_env(&[&[home], &overrides[..], &timeouts[..]].concat()).unwrap();
         assert_eq!((options.endpoint.as_str(), options.offline), ("http://mirror:1/hub", true));
-        assert_eq!((options.answer.as_secs(), options.silence.as_millis()), (86_400, 2_500));
-        assert_eq!(options.token, Some(Token("hf_said".into())));
+        assert_eq!((options.metadata_timeout.as_secs(), options.read_timeout.as_millis()), (86_400, 2_500));
+        assert_eq!(options.token, Some(AccessToken("hf_env".into())));
         assert!(!format!("{options:?}").contains("hf_"));
     }
 }

@@ -1,7 +1,7 @@
-//! Puts the layers of configuration on top of each other: default, file, environment, flag.
+//! Merges the configuration layers: defaults, file, environment and flags.
 //!
-//! Called by [`super::Config::load`]; pure: the caller reads the file and hands in the variables.
-//! Never: interprets a value; that is [`super::parse`], which can then say where a wrong one came from.
+//! Values stay unparsed and keep their source, so that [`super::parse`] can report where an invalid
+//! one was set.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,12 +12,12 @@ use super::settings::SETTINGS;
 use super::settings::Setting;
 use super::settings::setting;
 use super::settings::suggest;
-use super::settings::variable_name;
+use super::settings::env_var_name;
 
-/// Where a value came from. Later ones win.
+/// The layer that supplied a value, in increasing order of precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Source {
-    /// Nobody said anything.
+pub enum SettingSource {
+    /// The built-in default.
     Default,
     /// A key of the configuration file.
     File(PathBuf),
@@ -27,7 +27,7 @@ pub enum Source {
     Flag,
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
@@ -38,95 +38,93 @@ impl fmt::Display for Source {
     }
 }
 
-/// One value as text, and who said it.
+/// An unparsed value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Value {
-    /// As written; a list joined by commas.
+pub struct SettingValue {
+    /// The raw value. Lists are comma-separated.
     pub text: String,
-    /// By whom.
-    pub source: Source,
+    /// The layer that supplied the value.
+    pub source: SettingSource,
 }
 
-/// The winning value of every setting; one without a value is derived at start.
-pub type Layered = BTreeMap<&'static str, Value>;
+/// Effective values by setting name. Absent settings are derived at startup.
+pub type MergedSettings = BTreeMap<&'static str, SettingValue>;
 
-/// All layers in one.
-///
-/// `file` is the path and text of the configuration file, `variable` looks one environment variable up, `flags`
-/// are (setting, text). An empty variable counts as not set, which is how most tools unset one.
-pub(super) fn layer(
+/// Merges all layers. `file` holds the path and contents of the configuration file. Empty
+/// environment variables count as unset.
+pub(super) fn merge(
     join: bool,
     file: Option<(PathBuf, String)>,
-    variable: &dyn Fn(&str) -> Option<String>,
+    env_var: &dyn Fn(&str) -> Option<String>,
     flags: &[(&'static str, String)],
-) -> Result<Layered, ConfigError> {
-    let mut values = Layered::new();
+) -> Result<MergedSettings, ConfigError> {
+    let mut values = MergedSettings::new();
     for setting in SETTINGS {
         if let Some(text) = setting.default_value(join) {
-            values.insert(setting.name, Value { text: text.to_owned(), source: Source::Default });
+            values.insert(setting.name, SettingValue { text: text.to_owned(), source: SettingSource::Default });
         }
     }
     if let Some((path, text)) = file {
-        for (setting, text) in read_file(&path, &text)? {
-            values.insert(setting.name, Value { text, source: Source::File(path.clone()) });
+        for (setting, text) in parse_file(&path, &text)? {
+            values.insert(setting.name, SettingValue { text, source: SettingSource::File(path.clone()) });
         }
     }
     for setting in SETTINGS {
-        let mut defined = setting.names().map(variable_name).filter_map(|name| {
-            let text = variable(&name).filter(|text| !text.is_empty())?;
+        let mut defined = setting.names().map(env_var_name).filter_map(|name| {
+            let text = env_var(&name).filter(|text| !text.is_empty())?;
             Some((name, text))
         });
         let Some((name, text)) = defined.next() else { continue };
         if let Some((alias, _)) = defined.find(|(_, other)| *other != text) {
-            return Err(ConfigError::Together(format!("{name} conflicts with its alias {alias}; unset {alias}")));
+            return Err(ConfigError::Invalid(format!("{name} conflicts with its alias {alias}; unset {alias}")));
         }
-        values.insert(setting.name, Value { text, source: Source::Environment(name) });
+        values.insert(setting.name, SettingValue { text, source: SettingSource::Environment(name) });
     }
     for (name, text) in flags {
-        let name = setting(name).map_or(*name, |known| known.name);
-        values.insert(name, Value { text: text.clone(), source: Source::Flag });
+        let name = setting(name).map_or(*name, |definition| definition.name);
+        values.insert(name, SettingValue { text: text.clone(), source: SettingSource::Flag });
     }
     Ok(values)
 }
 
-/// The keys of a TOML file, each a known setting with a plain value or a list of plain values.
-fn read_file(path: &std::path::Path, text: &str) -> Result<Vec<(&'static Setting, String)>, ConfigError> {
+/// Parses a TOML file into settings, rejecting unknown keys.
+fn parse_file(path: &std::path::Path, text: &str) -> Result<Vec<(&'static Setting, String)>, ConfigError> {
     let malformed = |reason: String| ConfigError::File { path: path.to_owned(), reason };
     let table: toml::Table =
         text.parse().map_err(|e: toml::de::Error| malformed(e.to_string().trim_end().to_owned()))?;
     let mut values = Vec::with_capacity(table.len());
     for (key, value) in &table {
-        let Some(known) = setting(key) else {
+        let Some(definition) = setting(key) else {
             let hint = suggest(key).map_or_else(
                 || "`starling config` lists all keys".to_owned(),
-                |near| format!("did you mean `{near}`?"),
+                |suggestion| format!("did you mean `{suggestion}`?"),
             );
             return Err(malformed(format!("unknown key `{key}`: {hint}")));
         };
-        if key != known.name && table.contains_key(known.name) {
-            return Err(malformed(format!("`{}` conflicts with its alias `{key}`; remove `{key}`", known.name)));
+        if key != definition.name && table.contains_key(definition.name) {
+            return Err(malformed(format!("`{}` conflicts with its alias `{key}`; remove `{key}`", definition.name)));
         }
         let text = match value {
-            // The one setting that may be a table; it is checked as a whole.
-            toml::Value::Table(_) if known.name == "policy" => Some(value.to_string()),
-            _ => plain(value),
+            // Only `policy` may be a table. Its contents are validated later.
+            toml::Value::Table(_) if definition.name == "policy" => Some(value.to_string()),
+            _ => value_to_text(value),
         };
         let text =
-            text.ok_or_else(|| malformed(format!("key `{key}` is a {}; it must be {}", value.type_str(), known.rule)))?;
-        values.push((known, text));
+            text.ok_or_else(|| malformed(format!("key `{key}` is a {}; it must be {}", value.type_str(), definition.rule)))?;
+        values.push((definition, text));
     }
     Ok(values)
 }
 
-/// A plain value as text; lists joined by commas. `None` for tables and dates.
-fn plain(value: &toml::Value) -> Option<String> {
+/// Converts a scalar or list to flag syntax. Returns `None` for tables and dates.
+fn value_to_text(value: &toml::Value) -> Option<String> {
     match value {
         toml::Value::String(text) => Some(text.clone()),
         toml::Value::Integer(number) => Some(number.to_string()),
         toml::Value::Float(number) => Some(number.to_string()),
-        toml::Value::Boolean(truth) => Some(truth.to_string()),
+        toml::Value::Boolean(flag) => Some(flag.to_string()),
         toml::Value::Array(items) => {
-            let items: Option<Vec<String>> = items.iter().filter(|item| !item.is_array()).map(plain).collect();
+            let items: Option<Vec<String>> = items.iter().filter(|item| !item.is_array()).map(value_to_text).collect();
             items.map(|items| items.join(","))
         }
         toml::Value::Datetime(_) | toml::Value::Table(_) => None,
@@ -137,7 +135,7 @@ fn plain(value: &toml::Value) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn none(_: &str) -> Option<String> {
+    fn empty_env(_: &str) -> Option<String> {
         None
     }
 
@@ -146,38 +144,38 @@ mod tests {
     }
 
     #[test]
-    fn flags_beat_variables_beat_the_file_beats_defaults() {
+    fn precedence_is_flag_env_file_default() {
         let env = |name: &str| (name == "STARLING_WORKERS" || name == "STARLING_KV_CACHE_MEMORY_MIB").then(|| "5".to_owned());
         let values =
-            layer(false, file("workers = 4\nkv-cache-memory-mib = 64\nthreads = 3"), &env, &[("workers", "6".into())]).unwrap();
-        assert_eq!((values["workers"].text.as_str(), &values["workers"].source), ("6", &Source::Flag));
-        assert_eq!(values["kv-cache-memory-mib"].source, Source::Environment("STARLING_KV_CACHE_MEMORY_MIB".into()));
-        assert_eq!(values["threads"].source, Source::File("/etc/starling.toml".into()));
-        assert_eq!(values["max-num-waiting-seqs"].source, Source::Default);
-        assert!(!values.contains_key("model"), "derived values stay open");
+            merge(false, file("workers = 4\nkv-cache-memory-mib = 64\nthreads = 3"), &env, &[("workers", "6".into())]).unwrap();
+        assert_eq!((values["workers"].text.as_str(), &values["workers"].source), ("6", &SettingSource::Flag));
+        assert_eq!(values["kv-cache-memory-mib"].source, SettingSource::Environment("STARLING_KV_CACHE_MEMORY_MIB".into()));
+        assert_eq!(values["threads"].source, SettingSource::File("/etc/starling.toml".into()));
+        assert_eq!(values["max-num-waiting-seqs"].source, SettingSource::Default);
+        assert!(!values.contains_key("model"), "derived settings must stay unset");
     }
 
     #[test]
-    fn an_unknown_key_is_refused_by_name_with_a_suggestion() {
-        let error = layer(false, file("worker = 4"), &none, &[]).unwrap_err().to_string();
+    fn unknown_key_is_rejected_with_suggestion() {
+        let error = merge(false, file("worker = 4"), &empty_env, &[]).unwrap_err().to_string();
         assert!(error.contains("`worker`") && error.contains("`workers`"), "{error}");
-        let error = layer(false, file("[engine]\nkind = 1"), &none, &[]).unwrap_err().to_string();
+        let error = merge(false, file("[engine]\nkind = 1"), &empty_env, &[]).unwrap_err().to_string();
         assert!(error.contains("`engine`") && error.contains("table"), "{error}");
     }
 
     #[test]
-    fn the_policy_may_be_a_table_and_stays_one_line() {
+    fn policy_table_is_serialized_inline() {
         let text = "[policy]\nscorers = [\"latency\", { name = \"load\", weight = 2 }]\n[policy.picker]\nname = \"softmin\"";
-        let values = layer(false, file(text), &none, &[]).unwrap();
+        let values = merge(false, file(text), &empty_env, &[]).unwrap();
         let line = &values["policy"].text;
         assert!(line.starts_with('{') && !line.contains('\n') && line.contains("weight = 2"), "{line}");
-        assert!(layer(false, file("[workers]\na = 1"), &none, &[]).unwrap_err().to_string().contains("table"));
+        assert!(merge(false, file("[workers]\na = 1"), &empty_env, &[]).unwrap_err().to_string().contains("table"));
     }
 
     #[test]
-    fn lists_become_commas_and_empty_variables_do_not_count() {
+    fn lists_are_joined_and_empty_variables_ignored() {
         let empty = |_: &str| Some(String::new());
-        let values = layer(true, file("role = [\"router\", \"gateway\"]"), &empty, &[]).unwrap();
+        let values = merge(true, file("role = [\"router\", \"gateway\"]"), &empty, &[]).unwrap();
         assert_eq!(values["role"].text, "router,gateway");
     }
 
@@ -185,11 +183,11 @@ mod tests {
     fn aliases_work_in_every_layer() {
         for setting in SETTINGS {
             for alias in setting.aliases() {
-                let env = |name: &str| (name == variable_name(alias)).then(|| "77".to_owned());
+                let env = |name: &str| (name == env_var_name(alias)).then(|| "77".to_owned());
                 for values in [
-                    layer(false, file(&format!("{alias} = 77")), &none, &[]),
-                    layer(false, None, &env, &[]),
-                    layer(false, None, &none, &[(alias, "77".into())]),
+                    merge(false, file(&format!("{alias} = 77")), &empty_env, &[]),
+                    merge(false, None, &env, &[]),
+                    merge(false, None, &empty_env, &[(alias, "77".into())]),
                 ] {
                     assert_eq!(values.unwrap()[setting.name].text, "77", "{alias}");
                 }
@@ -202,7 +200,7 @@ mod tests {
         let alias = setting("max-num-seqs").unwrap().aliases().next().unwrap();
         let both_keys = file(&format!("max-num-seqs = 1\n{alias} = 2"));
         let distinct_values = |name: &str| Some(name.to_owned());
-        for result in [layer(false, both_keys, &none, &[]), layer(false, None, &distinct_values, &[])] {
+        for result in [merge(false, both_keys, &empty_env, &[]), merge(false, None, &distinct_values, &[])] {
             assert!(result.unwrap_err().to_string().contains("conflicts with its alias"));
         }
     }

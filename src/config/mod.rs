@@ -1,8 +1,9 @@
-//! One configuration: defaults under a TOML file under environment variables under flags.
+//! Node configuration. Flags override environment variables, which override the TOML file and the
+//! defaults.
 //!
-//! [`settings`] is the table of all settings, [`layers`] puts the sources on top of each other, [`Config`] is the typed
-//! and checked result. Called by the command line. The only place that reads environment variables.
-//! Never: opens a socket or makes a folder; what depends on the machine's state is decided by [`crate::node::data_dir`].
+//! [`settings`] defines the settings, and [`Config`] holds their parsed, validated values. This is
+//! the only module that reads environment variables. Loading a configuration opens no sockets and
+//! creates no files.
 
 mod hub;
 mod layers;
@@ -16,14 +17,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_actors::planner::PlannerOptions;
-use starling_backend_cpu::Activations;
-use starling_backend_remote::Dialect;
+use starling_backend_cpu::ActivationPrecision;
+use starling_backend_remote::EngineProtocol;
 use starling_backend_cpu::KernelChoice;
-use starling_actors::worker::config::EngineManner;
+use starling_actors::worker::config::EngineOptions;
 use starling_hub::HubModel;
 use starling_backend_remote::ServerOptions;
-use starling_engine::simulated::Timing;
-use starling_engine::simulated::faults::Fault;
+use starling_engine::simulated::TimingModel;
+use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::Limits;
 use starling_gateway::ParserChoice;
 use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
@@ -31,18 +32,18 @@ use starling_gateway::postprocess::tool_parsers::ToolFormat;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_kv_transport::TransportKind;
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 use starling_router::policy::PolicyConfig;
 use starling_router::queue::QueueConfig;
-use starling_router::sharding::partitioning::SpreadRule;
+use starling_router::sharding::partitioning::PartitionConfig;
 use thiserror::Error;
 
 use starling_hub::HubOptions;
-pub use layers::Layered;
-pub use layers::Source;
-pub use layers::Value;
+pub use layers::MergedSettings;
+pub use layers::SettingSource;
+pub use layers::SettingValue;
 
-/// The model that is served when nobody names one: small, fluent, Apache-2.0.
+/// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
 /// The backend that runs the model.
@@ -53,92 +54,92 @@ pub enum EngineKind {
     /// A timing model with synthetic output.
     Simulated,
     /// An external server that uses this protocol.
-    Sidecar(Dialect),
+    Remote(EngineProtocol),
 }
 
-/// Where a model is.
+/// The location of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ModelSource {
-    /// A GGUF file or a folder on this machine.
+    /// A local GGUF file or model directory.
     Path(PathBuf),
-    /// A name on the Hugging Face hub.
+    /// A Hugging Face Hub repository.
     Hub(HubModel),
 }
 
 impl ModelSource {
-    /// A path that exists wins; what names no model on the hub is a path, too, and will be missed.
+    /// Treats `text` as a path if it exists, ends in `.gguf` or is not a valid Hub model ID.
     #[must_use]
-    pub fn of(text: &str) -> Self {
+    pub fn resolve(text: &str) -> Self {
         let path = PathBuf::from(text);
         match text.parse() {
-            Ok(model) if !path.exists() && path.extension().is_none_or(|kind| kind != "gguf") => Self::Hub(model),
+            Ok(model) if !path.exists() && path.extension().is_none_or(|extension| extension != "gguf") => Self::Hub(model),
             _ => Self::Path(path),
         }
     }
 }
 
-/// Why a configuration was refused. Each names the setting and says what would be right.
+/// An invalid configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The file cannot be used.
+    /// The configuration file is unreadable or malformed.
     #[error("{path}: {reason}")]
     File {
-        /// Which.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the read or parse error.
         reason: String,
     },
-    /// One value is wrong by itself.
+    /// A setting has an invalid value.
     #[error("{name} = {text:?} ({origin}): must be {rule}")]
     Value {
-        /// The setting.
+        /// Name of the setting.
         name: &'static str,
-        /// The value, cut to 120 characters.
+        /// The value, truncated to 120 characters.
         text: String,
-        /// Where it was said.
+        /// The layer that supplied the value.
         origin: String,
-        /// What would be right.
+        /// Description of the valid values.
         rule: &'static str,
     },
-    /// The policy cannot be composed.
+    /// The routing policy is invalid.
     #[error("{reason} ({origin})")]
     Policy {
-        /// Where it was said.
+        /// The layer that supplied the policy.
         origin: String,
-        /// Which key of it is wrong, and what would be right.
+        /// The invalid key and its expected value.
         reason: String,
     },
-    /// Two values that cannot work together, or one that is missing.
+    /// Settings conflict, or a required setting or file is missing or unusable.
     #[error("{0}")]
-    Together(String),
+    Invalid(String),
 }
 
-/// Which parts a node runs.
+/// The components that a node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Roles {
-    /// Engines.
+pub struct NodeRoles {
+    /// Runs inference engines.
     pub worker: bool,
-    /// Router shard and index.
+    /// Runs a router shard and the KV indexer.
     pub router: bool,
-    /// The OpenAI API.
+    /// Serves the OpenAI API.
     pub gateway: bool,
 }
 
-impl Roles {
-    /// The names, sorted.
+impl NodeRoles {
+    /// Returns the names of the enabled roles, sorted.
     #[must_use]
     pub fn names(self) -> Vec<String> {
         let all = [(self.gateway, "gateway"), (self.router, "router"), (self.worker, "worker")];
-        all.into_iter().filter(|(on, _)| *on).map(|(_, name)| name.to_owned()).collect()
+        all.into_iter().filter(|(enabled, _)| *enabled).map(|(_, name)| name.to_owned()).collect()
     }
 }
 
-/// Form of the log.
+/// Log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Human,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -147,208 +148,209 @@ pub enum LogFormat {
 pub struct Config {
     /// Started by `starling join` rather than `starling up`.
     pub join: bool,
-    /// The node's name; `None` lets the data folder decide.
+    /// Node name. `None` uses the name stored in the data directory.
     pub name: Option<NodeId>,
-    /// What runs.
-    pub roles: Roles,
-    /// Cluster address, UDP and TCP; port 0 takes a free one. `None` is this machine's address towards the first seed.
+    /// Components to run.
+    pub roles: NodeRoles,
+    /// UDP and TCP listen address for cluster traffic. `None` uses the local address that routes to
+    /// the first seed.
     pub bind: Option<SocketAddr>,
-    /// What others dial; `None` is the bind address. Port 0 means the bound port.
+    /// Address advertised to peers. `None` uses the bind address, and port 0 the bound port.
     pub advertise: Option<SocketAddr>,
-    /// HTTP server: the API with the gateway role, health and metrics with any. Port 0 takes a free one.
+    /// HTTP listen address for health, metrics and, on gateways, the API. Port 0 picks a free port.
     pub http: Option<SocketAddr>,
-    /// The model; set whenever an embedded worker runs.
+    /// Model to load. Always set for embedded workers.
     pub model: Option<ModelSource>,
-    /// Where models with a name come from; `None` when there is no folder to keep them in.
+    /// Hugging Face Hub options. `None` if no cache directory can be determined.
     pub hub: Option<HubOptions>,
-    /// Name that clients use; `None` derives it from the model.
-    pub served_name: Option<ModelId>,
-    /// What computes.
+    /// Model name exposed by the API. `None` derives it from the model.
+    pub served_model_name: Option<ModelId>,
+    /// Inference engine of this node's workers.
     pub engine: EngineKind,
-    /// The server behind it, when it computes in another process.
-    pub server: Option<ServerOptions>,
-    /// Inner loops of the embedded engine.
+    /// Connection options. Set only for a remote engine.
+    pub remote_engine: Option<ServerOptions>,
+    /// SIMD kernels of the embedded engine.
     pub kernel: KernelChoice,
-    /// How the embedded engine rounds activations.
-    pub activations: Activations,
-    /// How long the steps of the simulated engine take.
-    pub timing: Timing,
+    /// Activation precision of the embedded engine.
+    pub activations: ActivationPrecision,
+    /// Step latency model of the simulated engine.
+    pub timing: TimingModel,
     /// Workers in this process, 1 to 64; 0 without the worker role.
     pub workers: u16,
     /// Compute threads of the process, 0 to 1024; 0 is one per core.
     pub threads: usize,
-    /// KV memory of each worker in bytes.
-    pub kv_bytes: usize,
-    /// Memory of each worker for blocks that leave its pool, bytes; 0 for none.
-    pub kv_host: u64,
-    /// Folder for blocks that leave the memory; `None` for no disk tier.
-    pub kv_disk: Option<PathBuf>,
-    /// Bytes of blocks of each worker in it.
+    /// KV cache size per worker in bytes.
+    pub kv_cache_bytes: usize,
+    /// Host offload tier size per worker in bytes; 0 disables the tier.
+    pub kv_host_size: u64,
+    /// Directory of the disk offload tier; `None` disables the tier.
+    pub kv_disk_dir: Option<PathBuf>,
+    /// Disk offload tier size per worker in bytes.
     pub kv_disk_size: u64,
-    /// The only way of blocks between processes; `None` keeps the fastest.
+    /// Transport for KV transfer between processes. `None` picks the fastest.
     pub kv_transport: Option<TransportKind>,
-    /// The UCX to load instead of the system's.
+    /// Path to a UCX library that overrides the system one.
     pub ucx_lib: Option<PathBuf>,
-    /// Sequences decoded together by one worker, 1 to 1024.
-    pub sequences_max: u32,
-    /// Sequences waiting at one worker, 1 to 65,536.
-    pub waiting_max: u32,
-    /// Tokens computed in one step, 16 to 65,536.
-    pub batch_tokens_max: u32,
-    /// How long requests in flight may take to finish at the end, up to a day.
-    pub drain: Duration,
+    /// Maximum sequences per batch, 1 to 1024.
+    pub max_num_seqs: u32,
+    /// Maximum queued sequences per worker, 1 to 65,536.
+    pub max_num_waiting_seqs: u32,
+    /// Maximum tokens per engine step, 16 to 65,536.
+    pub max_num_batched_tokens: u32,
+    /// Grace period for in-flight requests at shutdown, up to one day.
+    pub drain_timeout: Duration,
     /// Total timeout of a request; 0 for none.
     pub request_timeout_secs: u64,
     /// How long a request may wait for its first or next token.
     pub stream_idle_timeout_secs: u64,
     /// Bytes of output that the gateway buffers for slow readers.
     pub stream_buffer_size: usize,
-    /// Data folder; `None` lets [`crate::node::data_dir`] choose one.
+    /// Data directory. `None` lets [`crate::node::data_dir`] choose one.
     pub data_dir: Option<PathBuf>,
-    /// Key file; `None` is `cluster.key` of the data folder of `starling up`.
+    /// Cluster key file. Defaults to `cluster.key` in the data directory of `starling up`.
     pub key_file: Option<PathBuf>,
-    /// How the router chooses workers.
+    /// Routing policy.
     pub policy: PolicyConfig,
-    /// The request header that names a session, in lower case.
+    /// Lowercase name of the session affinity header.
     pub session_header: String,
-    /// What reads tool calls out of answers.
-    pub tool_parser: ParserChoice<ToolFormat>,
-    /// What parts thoughts from answers.
+    /// Parser that extracts tool calls from model output.
+    pub tool_call_parser: ParserChoice<ToolFormat>,
+    /// Parser that separates reasoning from content.
     pub reasoning_parser: ParserChoice<ReasoningFormat>,
     /// The gateway's resource limits.
     pub limits: Limits,
-    /// Who waits at the router, and for how long.
+    /// Router queue limits and ordering.
     pub queue: QueueConfig,
-    /// How its planner plans.
+    /// Autoscaling targets and hook.
     pub planner: PlannerOptions,
-    /// When a model's decisions are spread over more routers.
-    pub spread: SpreadRule,
-    /// What its workers are for.
-    pub worker_role: Role,
-    /// What its engines have and do beside the model itself.
-    pub manner: EngineManner,
-    /// File with the API keys of the gateway; `None` leaves the API open.
+    /// Thresholds for sharding a model across routers.
+    pub sharding: PartitionConfig,
+    /// Initial role of this node's workers in disaggregated serving.
+    pub worker_role: WorkerRole,
+    /// KV events, LoRA adapters, stall detection and fault injection.
+    pub engine_options: EngineOptions,
+    /// API keys file. `None` disables authentication.
     pub api_keys_file: Option<PathBuf>,
-    /// Members to join by, `host:port` or `file:path`.
+    /// Seed nodes, as `host:port` or `file:path`.
     pub seeds: Vec<String>,
-    /// Labels of this node.
+    /// Node labels for routing constraints.
     pub labels: BTreeMap<String, String>,
-    /// Form of the log.
+    /// Log output format.
     pub log: LogFormat,
-    /// Filter of the log.
+    /// Log level or `tracing` filter.
     pub log_level: String,
 }
 
 impl Config {
-    /// Reads file and environment, puts the flags on top, types and checks the result.
+    /// Merges, parses and validates all configuration layers.
     ///
-    /// `flags` are (setting, text); `file` is the value of `--config`, before `STARLING_CONFIG`.
+    /// `flags` holds `(setting, value)` pairs. `file` overrides `STARLING_CONFIG`.
     pub fn load(join: bool, file: Option<PathBuf>, flags: &[(&'static str, String)]) -> Result<Self, ConfigError> {
         Self::from_layers(join, &Self::layers(join, file, flags)?)?.validate()
     }
 
-    /// The layered values as text, each with its source; what `starling config` prints.
-    pub fn layers(join: bool, file: Option<PathBuf>, flags: &[(&'static str, String)]) -> Result<Layered, ConfigError> {
-        let path = file.or_else(|| variable("STARLING_CONFIG").filter(|p| !p.is_empty()).map(PathBuf::from));
+    /// Returns the merged, unparsed values with their sources.
+    pub fn layers(join: bool, file: Option<PathBuf>, flags: &[(&'static str, String)]) -> Result<MergedSettings, ConfigError> {
+        let path = file.or_else(|| env_var("STARLING_CONFIG").filter(|p| !p.is_empty()).map(PathBuf::from));
         let file = path
             .map(|path| match std::fs::read_to_string(&path) {
                 Ok(text) => Ok((path, text)),
                 Err(e) => Err(ConfigError::File { path, reason: format!("cannot be read: {e}") }),
             })
             .transpose()?;
-        layers::layer(join, file, &variable, flags)
+        layers::merge(join, file, &env_var, flags)
     }
 
-    /// Types the layered values. Pure apart from the place of the default model.
-    pub fn from_layers(join: bool, layered: &Layered) -> Result<Self, ConfigError> {
-        let read = parse::Reader(layered);
-        let roles = read.roles()?;
-        let engine = read.engine()?;
+    /// Parses the merged values. [`Config::validate`] performs the remaining checks.
+    pub fn from_layers(join: bool, layered: &MergedSettings) -> Result<Self, ConfigError> {
+        let parser = parse::SettingsParser(layered);
+        let roles = parser.roles()?;
+        let engine = parser.engine()?;
         let embedded = roles.worker && engine == EngineKind::Embedded;
         let gateway_http = roles.gateway.then(|| SocketAddr::from(([127, 0, 0, 1], 0)));
-        let kv_mib = read.number("kv-cache-memory-mib", 8..=1_048_576)?;
-        let server = read.server(engine)?;
-        let workers = read.workers(server.is_some())?;
-        let (sequences_max, batch_tokens_max) = read.batch(engine)?;
-        let silent = server.as_ref().is_some_and(|server| server.events.is_none());
+        let kv_mib = parser.number("kv-cache-memory-mib", 8..=1_048_576)?;
+        let remote_engine = parser.remote_engine(engine)?;
+        let workers = parser.workers(remote_engine.is_some())?;
+        let (max_num_seqs, max_num_batched_tokens) = parser.batch_limits(engine)?;
+        let no_event_source = remote_engine.as_ref().is_some_and(|server| server.events.is_none());
         Ok(Self {
             join,
-            name: read.parsed("name")?,
+            name: parser.parse_optional("name")?,
             roles,
-            bind: read.parsed("bind")?,
-            advertise: read.advertise()?,
-            http: read.http()?.unwrap_or(gateway_http),
-            model: read.model()?.or_else(|| embedded.then(|| ModelSource::of(DEFAULT_MODEL))),
-            hub: hub::options(read.hub_endpoint()?, read.path("download-dir")?, &variable),
-            served_name: read.parsed("served-model-name")?,
+            bind: parser.parse_optional("bind")?,
+            advertise: parser.advertise()?,
+            http: parser.http()?.unwrap_or(gateway_http),
+            model: parser.model()?.or_else(|| embedded.then(|| ModelSource::resolve(DEFAULT_MODEL))),
+            hub: hub::resolve_options(parser.hub_endpoint()?, parser.path("download-dir")?, &env_var),
+            served_model_name: parser.parse_optional("served-model-name")?,
             engine,
-            server,
-            kernel: read.kernel()?,
-            activations: read.activations()?,
-            timing: read.timing()?,
+            remote_engine,
+            kernel: parser.kernel()?,
+            activations: parser.activations()?,
+            timing: parser.timing()?,
             workers: if roles.worker { narrow(workers) } else { 0 },
-            threads: narrow(read.number("threads", 0..=1024)?),
-            kv_bytes: narrow::<usize>(kv_mib).saturating_mul(1 << 20),
-            kv_host: read.bytes("kv-host-size", 0..=1 << 50)?,
-            kv_disk: read.path("kv-disk-dir")?,
-            kv_disk_size: read.bytes("kv-disk-size", 1 << 20..=1 << 50)?,
-            kv_transport: read.transport()?,
-            ucx_lib: read.path("ucx-lib")?,
-            sequences_max,
-            waiting_max: narrow(read.number("max-num-waiting-seqs", 1..=65_536)?),
-            batch_tokens_max,
-            drain: Duration::from_secs(read.number("drain-timeout-secs", 0..=86_400)?),
-            request_timeout_secs: read.number("request-timeout-secs", 0..=86_400)?,
-            stream_idle_timeout_secs: read.number("stream-idle-timeout-secs", 1..=86_400)?,
-            stream_buffer_size: narrow(read.bytes("stream-buffer-size", 0..=1 << 40)?),
-            data_dir: read.path("data-dir")?,
-            key_file: read.path("key-file")?,
-            policy: read.policy()?,
-            session_header: read.session_header()?,
-            tool_parser: read.parsed("tool-call-parser")?.unwrap_or_default(),
-            reasoning_parser: read.parsed("reasoning-parser")?.unwrap_or_default(),
-            limits: read.limits()?,
-            queue: read.queue()?,
-            planner: read.planner()?,
-            spread: read.spread()?,
-            worker_role: read.parsed("worker-role")?.unwrap_or_default(),
-            manner: read.manner(silent)?,
-            api_keys_file: read.path("api-keys-file")?,
-            seeds: read.seeds()?,
-            labels: read.labels()?,
-            log: read.log()?,
-            log_level: read.log_level()?,
+            threads: narrow(parser.number("threads", 0..=1024)?),
+            kv_cache_bytes: narrow::<usize>(kv_mib).saturating_mul(1 << 20),
+            kv_host_size: parser.bytes("kv-host-size", 0..=1 << 50)?,
+            kv_disk_dir: parser.path("kv-disk-dir")?,
+            kv_disk_size: parser.bytes("kv-disk-size", 1 << 20..=1 << 50)?,
+            kv_transport: parser.transport()?,
+            ucx_lib: parser.path("ucx-lib")?,
+            max_num_seqs,
+            max_num_waiting_seqs: narrow(parser.number("max-num-waiting-seqs", 1..=65_536)?),
+            max_num_batched_tokens,
+            drain_timeout: Duration::from_secs(parser.number("drain-timeout-secs", 0..=86_400)?),
+            request_timeout_secs: parser.number("request-timeout-secs", 0..=86_400)?,
+            stream_idle_timeout_secs: parser.number("stream-idle-timeout-secs", 1..=86_400)?,
+            stream_buffer_size: narrow(parser.bytes("stream-buffer-size", 0..=1 << 40)?),
+            data_dir: parser.path("data-dir")?,
+            key_file: parser.path("key-file")?,
+            policy: parser.policy()?,
+            session_header: parser.session_header()?,
+            tool_call_parser: parser.parse_optional("tool-call-parser")?.unwrap_or_default(),
+            reasoning_parser: parser.parse_optional("reasoning-parser")?.unwrap_or_default(),
+            limits: parser.limits()?,
+            queue: parser.queue()?,
+            planner: parser.planner()?,
+            sharding: parser.sharding()?,
+            worker_role: parser.parse_optional("worker-role")?.unwrap_or_default(),
+            engine_options: parser.engine_options(no_event_source)?,
+            api_keys_file: parser.path("api-keys-file")?,
+            seeds: parser.seeds()?,
+            labels: parser.labels()?,
+            log: parser.log()?,
+            log_level: parser.log_level()?,
         })
     }
 
-    /// Checks what single values cannot show, and hands the configuration back.
+    /// Checks constraints between settings and that a local model path exists.
     pub fn validate(self) -> Result<Self, ConfigError> {
-        let wrong = |text: &str| Err(ConfigError::Together(text.to_owned()));
+        let invalid = |text: &str| Err(ConfigError::Invalid(text.to_owned()));
         if self.join && self.seeds.is_empty() {
-            return wrong("no seed: `starling join HOST:PORT` needs the address of at least one member");
+            return invalid("no seed node: `starling join HOST:PORT` requires the address of at least one member");
         }
         if self.roles.gateway && self.http.is_none() {
-            return wrong("role gateway needs an address: give --http ADDR, or leave the role out");
+            return invalid("the gateway role requires an HTTP address; pass --http ADDR");
         }
-        if self.batch_tokens_max < self.sequences_max {
-            return wrong("max-num-batched-tokens is below max-num-seqs: one step must hold one token of every sequence");
+        if self.max_num_batched_tokens < self.max_num_seqs {
+            return invalid("max-num-batched-tokens must be at least max-num-seqs");
         }
         if let (Some(bind), Some(advertise)) = (self.bind, self.advertise)
             && bind.is_ipv4() != advertise.is_ipv4()
         {
-            return wrong("bind and advertise are of different families: both IPv4 or both IPv6");
+            return invalid("bind and advertise must use the same address family (IPv4 or IPv6)");
         }
-        if self.planner.rules.min > self.planner.rules.max {
-            return wrong("planner-min-replicas is above planner-max-replicas: there must be room for as many workers as there must be");
+        if self.planner.config.min_replicas > self.planner.config.max_replicas {
+            return invalid("planner-min-replicas must not exceed planner-max-replicas");
         }
-        if !self.manner.adapters.is_empty() && self.engine != EngineKind::Simulated {
-            return wrong(
-                "only the simulated engine has adapters: give --engine simulated as well, or leave --adapters out",
+        if !self.engine_options.adapters.is_empty() && self.engine != EngineKind::Simulated {
+            return invalid(
+                "--adapters requires --engine simulated",
             );
         }
-        if self.manner.fault != Fault::None && self.engine != EngineKind::Simulated {
-            return wrong(
-                "only the simulated engine has faults on command: give --engine simulated as well, or leave --fault out",
+        if self.engine_options.fault != InjectedFault::None && self.engine != EngineKind::Simulated {
+            return invalid(
+                "--fault requires --engine simulated",
             );
         }
         if self.roles.worker && self.engine != EngineKind::Simulated {
@@ -358,63 +360,63 @@ impl Config {
     }
 
     fn check_model(&self) -> Result<(), ConfigError> {
-        let wrong = |text: String| Err(ConfigError::Together(text));
-        match (&self.model, &self.server) {
-            (None, Some(server)) => wrong(format!(
-                "engine {} needs the model's tokenizer: give --model with the model's name on the hub, its folder or GGUF file",
-                server.dialect
+        let invalid = |text: String| Err(ConfigError::Invalid(text));
+        match (&self.model, &self.remote_engine) {
+            (None, Some(server)) => invalid(format!(
+                "engine {} requires a tokenizer; pass --model with a Hugging Face model ID, directory or GGUF file",
+                server.protocol
             )),
-            (Some(ModelSource::Path(path)), _) if !path.exists() => wrong(format!(
-                "model: {} does not exist here and is no name on the Hugging Face hub; it must be a path to a .gguf file or to \
-                 a folder, or ORG/NAME",
+            (Some(ModelSource::Path(path)), _) if !path.exists() => invalid(format!(
+                "model: {} does not exist; expected a .gguf file, a directory or a Hugging Face model ID (ORG/NAME)",
                 path.display()
             )),
-            (Some(ModelSource::Hub(model)), _) if self.hub.is_none() => wrong(format!(
-                "model: there is no folder to keep {model} in: neither HOME nor HF_HOME is set, so give --download-dir DIR"
+            (Some(ModelSource::Hub(model)), _) if self.hub.is_none() => invalid(format!(
+                "model: no cache directory for {model}; set HOME or HF_HOME, or pass --download-dir DIR"
             )),
             _ => Ok(()),
         }
     }
 }
 
-/// A number whose range was checked before.
+/// Converts an integer that has already been range-checked.
 fn narrow<T: TryFrom<u64> + Default>(number: u64) -> T {
     T::try_from(number).unwrap_or_default()
 }
 
-/// An environment variable as text; one that is not UTF-8 counts as not set.
-#[expect(clippy::disallowed_methods, reason = "this is the one place where the environment is read")]
-pub(crate) fn variable(name: &str) -> Option<String> {
+/// Reads an environment variable. A non-UTF-8 value counts as unset.
+#[expect(clippy::disallowed_methods, reason = "all environment reads go through this function")]
+pub(crate) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
 /// `$XDG_DATA_HOME/starling`, else `~/.local/share/starling`.
-pub(crate) fn data_home() -> Option<PathBuf> {
-    Some(base("XDG_DATA_HOME", ".local/share")?.join("starling"))
+pub(crate) fn default_data_dir() -> Option<PathBuf> {
+    Some(xdg_dir("XDG_DATA_HOME", ".local/share")?.join("starling"))
 }
 
-/// A base folder by the XDG rule: the variable when it is an absolute path, else below the home folder.
-fn base(name: &str, below_home: &str) -> Option<PathBuf> {
-    let given = variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    given.or_else(|| variable("HOME").filter(|home| !home.is_empty()).map(|home| PathBuf::from(home).join(below_home)))
+/// Returns the XDG variable `name` if it is an absolute path, otherwise `home_fallback` under
+/// `$HOME`.
+fn xdg_dir(name: &str, home_fallback: &str) -> Option<PathBuf> {
+    let from_env = env_var(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    from_env.or_else(|| env_var("HOME").filter(|home| !home.is_empty()).map(|home| PathBuf::from(home).join(home_fallback)))
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_actors::planner::scaling_hook::Hook;
-    use starling_actors::planner::policy::Mode;
+    use starling_actors::planner::scaling_hook::ScalingHook;
+    use starling_actors::planner::policy::PlannerMode;
 
     use super::*;
 
-    fn typed(join: bool, flags: &[(&'static str, &str)]) -> Result<Config, ConfigError> {
+    fn parse_config(join: bool, flags: &[(&'static str, &str)]) -> Result<Config, ConfigError> {
         let flags: Vec<_> = flags.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();
-        let layered = layers::layer(join, None, &|_| None, &flags)?;
+        let layered = layers::merge(join, None, &|_| None, &flags)?;
         Config::from_layers(join, &layered)?.validate()
     }
 
     #[test]
-    fn defaults_of_up_are_a_whole_node_on_loopback() {
-        let config = typed(false, &[("engine", "simulated")]).unwrap();
+    fn up_defaults_to_all_roles_on_loopback() {
+        let config = parse_config(false, &[("engine", "simulated")]).unwrap();
         assert_eq!(config.roles.names(), ["gateway", "router", "worker"]);
         assert_eq!(config.bind, Some("127.0.0.1:7400".parse().unwrap()));
         assert_eq!(config.http, Some("127.0.0.1:8000".parse().unwrap()));
@@ -422,111 +424,111 @@ mod tests {
     }
 
     #[test]
-    fn defaults_of_join_leave_ports_free_and_run_one_worker() {
-        let config = typed(true, &[("engine", "simulated"), ("seeds", "127.0.0.1:7400")]).unwrap();
+    fn join_defaults_to_one_worker_and_ephemeral_ports() {
+        let config = parse_config(true, &[("engine", "simulated"), ("seeds", "127.0.0.1:7400")]).unwrap();
         assert_eq!((config.bind, config.http, config.workers), (None, None, 1));
-        let config = typed(true, &[("role", "router,gateway"), ("seeds", "a:1,b:2")]).unwrap();
+        let config = parse_config(true, &[("role", "router,gateway"), ("seeds", "a:1,b:2")]).unwrap();
         assert_eq!(config.http.map(|a| a.port()), Some(0));
         assert_eq!(config.workers, 0);
         assert_eq!(config.seeds, ["a:1", "b:2"]);
         let config =
-            typed(true, &[("engine", "simulated"), ("seeds", "a:1"), ("label", "zone=north, rack=7=b")]).unwrap();
+            parse_config(true, &[("engine", "simulated"), ("seeds", "a:1"), ("label", "zone=north, rack=7=b")]).unwrap();
         assert_eq!(config.labels, [("rack", "7=b"), ("zone", "north")].map(|(k, v)| (k.into(), v.into())).into());
     }
 
     #[test]
-    fn a_model_is_a_path_that_exists_or_a_name_on_the_hub() {
+    fn model_resolves_to_existing_path_or_hub_id() {
         let model =
-            |text: &str| typed(false, &[("model", text), ("download-dir", "/c")]).map(|config| config.model.unwrap());
+            |text: &str| parse_config(false, &[("model", text), ("download-dir", "/c")]).map(|config| config.model.unwrap());
         let hub = |text: &str| ModelSource::Hub(text.parse().unwrap());
         assert_eq!(model("org/name@v1").unwrap(), hub("org/name@v1"));
-        assert_eq!(typed(false, &[("download-dir", "/c")]).unwrap().model, Some(hub(DEFAULT_MODEL)));
-        assert_eq!(model("src/config").unwrap(), ModelSource::Path("src/config".into()), "tests run beside it");
+        assert_eq!(parse_config(false, &[("download-dir", "/c")]).unwrap().model, Some(hub(DEFAULT_MODEL)));
+        assert_eq!(model("src/config").unwrap(), ModelSource::Path("src/config".into()), "the path exists in the working directory");
         for text in ["models/x.gguf", "./org/name", "name", "a/b/c"] {
             let error = model(text).unwrap_err().to_string();
             assert!(error.contains(text) && error.contains("ORG/NAME"), "{error}");
         }
-        assert!(typed(false, &[("hub-endpoint", "huggingface.co")]).unwrap_err().to_string().contains("hub-endpoint"));
+        assert!(parse_config(false, &[("hub-endpoint", "huggingface.co")]).unwrap_err().to_string().contains("hub-endpoint"));
     }
 
     #[test]
     fn gateway_limits_are_settings_with_the_library_defaults() {
-        assert_eq!(typed(false, &[("engine", "simulated")]).unwrap().limits, Limits::default());
+        assert_eq!(parse_config(false, &[("engine", "simulated")]).unwrap().limits, Limits::default());
         let flags = [("engine", "simulated"), ("request-memory", "1GiB"), ("write-timeout-secs", "5")];
         let expected = Limits { request_memory: 1 << 30, write_timeout: Duration::from_secs(5), ..Limits::default() };
-        assert_eq!(typed(false, &flags).unwrap().limits, expected);
+        assert_eq!(parse_config(false, &flags).unwrap().limits, expected);
     }
 
     #[test]
-    fn tiers_are_sized_with_units() {
+    fn offload_tier_sizes_accept_units() {
         let flags = [("engine", "simulated"), ("kv-host-size", "2 GiB"), ("kv-disk-dir", "/tmp/x"), ("kv-disk-size", "100MiB")];
-        let config = typed(false, &flags).unwrap();
-        assert_eq!((config.kv_host, config.kv_disk_size), (2 << 30, 100 << 20));
-        assert_eq!(config.kv_disk, Some(PathBuf::from("/tmp/x")));
-        let config = typed(false, &[("engine", "simulated"), ("kv-transport", "ucx")]).unwrap();
+        let config = parse_config(false, &flags).unwrap();
+        assert_eq!((config.kv_host_size, config.kv_disk_size), (2 << 30, 100 << 20));
+        assert_eq!(config.kv_disk_dir, Some(PathBuf::from("/tmp/x")));
+        let config = parse_config(false, &[("engine", "simulated"), ("kv-transport", "ucx")]).unwrap();
         assert_eq!(config.kv_transport, Some(TransportKind::Ucx));
-        let config = typed(false, &[("engine", "simulated"), ("kv-host-size", "4096")]).unwrap();
+        let config = parse_config(false, &[("engine", "simulated"), ("kv-host-size", "4096")]).unwrap();
         assert_eq!(config.kv_transport, None);
-        assert_eq!((config.kv_host, config.kv_disk), (4_096, None));
+        assert_eq!((config.kv_host_size, config.kv_disk_dir), (4_096, None));
     }
 
     #[test]
-    fn a_planner_advises_unless_told_otherwise() {
+    fn planner_defaults_to_advise_mode() {
         let planner = |flags: &[(&'static str, &str)]| {
-            typed(false, &[&[("engine", "simulated")], flags].concat()).map(|config| config.planner)
+            parse_config(false, &[&[("engine", "simulated")], flags].concat()).map(|config| config.planner)
         };
         let default = planner(&[]).unwrap();
-        assert_eq!((default.rules.mode, default.hook), (Mode::Advise, None));
+        assert_eq!((default.config.mode, default.hook), (PlannerMode::Advise, None));
         let hook = [("planner", "act"), ("planner-hook", "/bin/true"), ("planner-hook-timeout-secs", "5")];
         let acting = planner(&hook).unwrap();
-        assert_eq!((acting.rules.mode, acting.rules.max), (Mode::Act, 8));
-        assert_eq!(acting.hook, Some(Hook { path: "/bin/true".into(), limit: Duration::from_secs(5) }));
+        assert_eq!((acting.config.mode, acting.config.max_replicas), (PlannerMode::Act, 8));
+        assert_eq!(acting.hook, Some(ScalingHook { path: "/bin/true".into(), time_limit: Duration::from_secs(5) }));
         let error = planner(&[("planner-min-replicas", "9")]).unwrap_err().to_string();
         assert!(error.contains("planner-max-replicas"), "{error}");
     }
 
     #[test]
-    fn faults_are_for_the_simulated_engine_alone() {
+    fn faults_and_adapters_require_simulated_engine() {
         let flags = [("engine", "simulated"), ("fault", "slow=2.5"), ("kv-events", "off"), ("adapters", "law, poems")];
-        let manner = typed(false, &flags).unwrap().manner;
-        assert_eq!((manner.fault, manner.kv_silent), (Fault::Slow(2.5), true));
-        assert_eq!(manner.adapters, ["law", "poems"]);
-        let manner = typed(false, &[("engine", "simulated")]).unwrap().manner;
-        assert_eq!((manner.fault, manner.adapters.len()), (Fault::None, 0));
-        let refused = typed(false, &[("engine", "embedded"), ("adapters", "law")]);
-        assert!(refused.unwrap_err().to_string().contains("only the simulated engine has adapters"));
-        let refused = typed(false, &[("engine", "embedded"), ("fault", "hang")]).and_then(Config::validate);
-        assert!(refused.unwrap_err().to_string().contains("--engine simulated"));
+        let engine_options = parse_config(false, &flags).unwrap().engine_options;
+        assert_eq!((engine_options.fault, engine_options.kv_events_disabled), (InjectedFault::Slow(2.5), true));
+        assert_eq!(engine_options.adapters, ["law", "poems"]);
+        let engine_options = parse_config(false, &[("engine", "simulated")]).unwrap().engine_options;
+        assert_eq!((engine_options.fault, engine_options.adapters.len()), (InjectedFault::None, 0));
+        let result = parse_config(false, &[("engine", "embedded"), ("adapters", "law")]);
+        assert!(result.unwrap_err().to_string().contains("--adapters requires --engine simulated"));
+        let result = parse_config(false, &[("engine", "embedded"), ("fault", "hang")]).and_then(Config::validate);
+        assert!(result.unwrap_err().to_string().contains("--engine simulated"));
     }
 
     #[test]
-    fn an_engine_elsewhere_needs_its_address_and_a_tokenizer() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().to_str().unwrap();
+    fn remote_engine_requires_url_and_tokenizer() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().to_str().unwrap();
         let (vllm, url) = (("engine", "vllm"), ("engine-url", "http://127.0.0.1:8001"));
-        let config = typed(false, &[vllm, url, ("model", path)]).unwrap();
-        assert_eq!((config.workers, config.manner.kv_silent), (1, true));
-        assert_eq!(config.server.unwrap().url.to_string(), "http://127.0.0.1:8001");
+        let config = parse_config(false, &[vllm, url, ("model", path)]).unwrap();
+        assert_eq!((config.workers, config.engine_options.kv_events_disabled), (1, true));
+        assert_eq!(config.remote_engine.unwrap().url.to_string(), "http://127.0.0.1:8001");
         let events = ("kv-events-endpoint", "tcp://127.0.0.1:5557");
-        let config = typed(false, &[vllm, url, events, ("model", path)]).unwrap();
-        assert!(!config.manner.kv_silent && config.server.unwrap().events.is_some());
-        let error = |flags: &[(&'static str, &str)]| typed(false, flags).unwrap_err().to_string();
+        let config = parse_config(false, &[vllm, url, events, ("model", path)]).unwrap();
+        assert!(!config.engine_options.kv_events_disabled && config.remote_engine.unwrap().events.is_some());
+        let error = |flags: &[(&'static str, &str)]| parse_config(false, flags).unwrap_err().to_string();
         assert!(error(&[vllm, ("model", path)]).contains("--engine-url"));
         assert!(error(&[vllm, url]).contains("--model"));
-        assert!(error(&[url]).contains("engine-url is for an engine in another process"));
+        assert!(error(&[url]).contains("engine-url requires a remote engine"));
         assert!(error(&[vllm, url, ("workers", "2"), ("model", path)]).contains("workers"));
         assert!(error(&[vllm, url, ("kv-events-replay-endpoint", "tcp://a:1"), ("model", path)]).contains("--kv-events-endpoint"));
         assert!(error(&[("engine", "llama.cpp"), url, events, ("model", path)]).contains("kv-events-endpoint"));
     }
 
     #[test]
-    fn servers_for_many_clients_are_given_as_many_sequences_as_they_batch() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().to_str().unwrap();
-        let batch = |engine: &'static str, more: &[(&'static str, &str)]| {
+    fn batch_limit_defaults_depend_on_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().to_str().unwrap();
+        let batch = |engine: &'static str, extra_flags: &[(&'static str, &str)]| {
             let common = [("engine", engine), ("engine-url", "http://127.0.0.1:8001"), ("model", path)];
-            let config = typed(false, &[&common[..], more].concat()).unwrap();
-            (config.sequences_max, config.batch_tokens_max)
+            let config = parse_config(false, &[&common[..], extra_flags].concat()).unwrap();
+            (config.max_num_seqs, config.max_num_batched_tokens)
         };
         assert_eq!(
             [batch("vllm", &[]), batch("sglang", &[]), batch("llama.cpp", &[])],
@@ -536,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_values_name_the_setting_the_source_and_the_rule() {
+    fn invalid_value_errors_name_setting_source_and_rule() {
         for (name, text) in [
             ("workers", "0"),
             ("workers", "many"),
@@ -571,35 +573,35 @@ mod tests {
             ("planner-hook", "/"),
         ] {
             let error =
-                typed(true, &[("seeds", "a:1"), ("engine", "simulated"), (name, text)]).unwrap_err().to_string();
+                parse_config(true, &[("seeds", "a:1"), ("engine", "simulated"), (name, text)]).unwrap_err().to_string();
             assert!(error.starts_with(name) && error.contains("flag") && error.contains("must be"), "{error}");
         }
     }
 
     #[test]
-    fn a_policy_is_a_name_or_a_table_and_errors_name_the_key() {
+    fn policy_accepts_preset_or_table_and_errors_name_the_key() {
         let policy =
-            |text: &str| typed(false, &[("engine", "simulated"), ("policy", text)]).map(|config| config.policy);
+            |text: &str| parse_config(false, &[("engine", "simulated"), ("policy", text)]).map(|config| config.policy);
         assert_eq!(policy("p2c").unwrap().label(), "p2c");
         let composed = policy("{ scorers = ['prefix', { name = 'batch-utilization', weight = 2.0 }], picker = 'softmin' }").unwrap();
         assert_eq!((composed.label(), composed.scorers.len()), ("composed", 2));
-        for (text, key, right) in [
+        for (text, key, hint) in [
             ("robin", "policy.name", "round-robin"),
             ("{ scorers = ['prefx'] }", "policy.scorers[0].name", "did you mean prefix?"),
             ("{ picker = { name = 'softmin', temperature = 'hot' } }", "policy.picker.temperature", "a number"),
             ("{ scorers = ", "policy", ""),
         ] {
             let error = policy(text).unwrap_err().to_string();
-            assert!(error.contains(key) && error.contains(right) && error.contains("flag"), "{error}");
+            assert!(error.contains(key) && error.contains(hint) && error.contains("flag"), "{error}");
         }
     }
 
     #[test]
-    fn combinations_that_cannot_work_are_refused() {
-        let error = |join, flags: &[(&'static str, &str)]| typed(join, flags).unwrap_err().to_string();
+    fn conflicting_settings_are_rejected() {
+        let error = |join, flags: &[(&'static str, &str)]| parse_config(join, flags).unwrap_err().to_string();
         assert!(error(true, &[("engine", "simulated")]).contains("seed"));
         assert!(error(false, &[("engine", "simulated"), ("http", "none")]).contains("--http"));
-        assert!(error(false, &[("model", "/nowhere/x.gguf")]).contains("does not exist here and is no name on"));
+        assert!(error(false, &[("model", "/nowhere/x.gguf")]).contains("does not exist; expected"));
         assert!(error(false, &[("engine", "simulated"), ("advertise", "[::1]:7400")]).contains("famil"));
     }
 }

@@ -1,10 +1,13 @@
-//! The settings table. Each row defines a flag, an environment variable and a configuration file key.
+//! The settings table. Each row defines a flag, an environment variable and a configuration file
+//! key.
 //!
-//! To add a setting, add a row here and a field to [`super::Config`], then run `make docs-reference`.
+//! To add a setting, add a row here and a field to [`super::Config`], then run
+//! `make docs-reference`.
 
 use starling_ids::suggest::similar;
 
-/// A setting with the flag `--name`, the file key `name` and the environment variable `STARLING_NAME`.
+/// A setting with the flag `--name`, the file key `name` and the environment variable
+/// `STARLING_NAME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Setting {
     /// Canonical name in kebab case.
@@ -13,7 +16,8 @@ pub struct Setting {
     pub topic: &'static str,
     /// Value placeholder in `--help`, such as `ADDR`.
     pub value: &'static str,
-    /// Default for `starling up`. Text in angle brackets describes a default that is derived at startup.
+    /// Default for `starling up`. Text in angle brackets describes a default that is derived at
+    /// startup.
     pub up: &'static str,
     /// Default for `starling join`.
     pub join: &'static str,
@@ -26,8 +30,8 @@ pub struct Setting {
 impl Setting {
     /// Returns the name of the environment variable.
     #[must_use]
-    pub fn variable(&self) -> String {
-        variable_name(self.name)
+    pub fn env_var(&self) -> String {
+        env_var_name(self.name)
     }
 
     /// Returns the former names that are still accepted.
@@ -353,7 +357,8 @@ settings! {
     }
 }
 
-/// Former and current setting names. Former names work as flags, variables and file keys but are hidden from `--help`.
+/// Former and current setting names. Former names work as flags, variables and file keys but are
+/// hidden from `--help`.
 const ALIASES: &[(&str, &str)] = &[
     ("drain-secs", "drain-timeout-secs"),
     ("served-name", "served-model-name"),
@@ -390,14 +395,14 @@ const ALIASES: &[(&str, &str)] = &[
 ];
 
 /// Converts a setting name or alias to its environment variable.
-pub(super) fn variable_name(name: &str) -> String {
+pub(super) fn env_var_name(name: &str) -> String {
     format!("STARLING_{}", name.to_uppercase().replace('-', "_"))
 }
 
 /// Looks up a setting by name or alias.
 #[must_use]
 pub fn setting(name: &str) -> Option<&'static Setting> {
-    SETTINGS.iter().find(|setting| setting.names().any(|known| known == name))
+    SETTINGS.iter().find(|setting| setting.names().any(|candidate| candidate == name))
 }
 
 /// Returns the setting that `text` most likely misspells, if any.
@@ -413,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_setting_has_a_name_a_rule_and_its_own_row() {
+    fn settings_are_unique_and_documented() {
         let mut names: Vec<_> = SETTINGS.iter().map(|s| s.name).collect();
         assert!(SETTINGS.iter().all(|s| !s.help.is_empty() && !s.rule.is_empty()));
         names.sort_unstable();
@@ -422,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_typing_slip_is_recognised_and_nonsense_is_not() {
+    fn suggests_only_close_matches() {
         assert_eq!(suggest("worker"), Some("workers"));
         assert_eq!(suggest("kv_mib"), Some("kv-cache-memory-mib"));
         assert_eq!(suggest("sevred-name"), Some("served-model-name"));
@@ -438,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_follow_the_name() {
-        assert_eq!(setting("key-file").map(Setting::variable), Some("STARLING_KEY_FILE".to_owned()));
+    fn env_var_is_derived_from_name() {
+        assert_eq!(setting("key-file").map(Setting::env_var), Some("STARLING_KEY_FILE".to_owned()));
     }
 }

@@ -1,17 +1,16 @@
-//! How long the steps of simulated engines take, by a name or a file of rates.
-//!
-//! Called for the setting `timing` and by `starling bench replay`.
+//! Loads the step latency model of the simulated engine.
 
-use starling_engine::simulated::Timing;
+use starling_engine::simulated::TimingModel;
 
-/// Loads the latency model `analytical` (alias `terms`), `dynamo` (alias `published`), or one from a TOML file.
+/// Loads the latency model `analytical` (alias `terms`), `dynamo` (alias `published`), or one from
+/// a TOML file.
 ///
 /// # Errors
-/// Says what is wrong with the file.
-pub(crate) fn timing(text: &str) -> Result<Timing, String> {
+/// Fails if the file is unreadable or invalid.
+pub(crate) fn load_timing(text: &str) -> Result<TimingModel, String> {
     let timing = match text {
-        "dynamo" | "published" => Timing::published(),
-        "analytical" | "terms" => Timing::default(),
+        "dynamo" | "published" => TimingModel::dynamo_mocker(),
+        "analytical" | "terms" => TimingModel::default(),
         path => {
             let text = std::fs::read_to_string(path)
                 .map_err(|error| format!("timing {path}: expected analytical, dynamo or a readable file: {error}"))?;
@@ -26,18 +25,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timings_are_names_or_files_that_make_sense() {
-        assert_eq!(timing("published").unwrap(), Timing::published());
-        assert_eq!(timing("dynamo"), timing("published"));
-        assert_eq!(timing("analytical"), timing("terms"));
-        let error = timing("/nowhere/rates.toml").unwrap_err();
+    fn loads_presets_and_validates_files() {
+        assert_eq!(load_timing("published").unwrap(), TimingModel::dynamo_mocker());
+        assert_eq!(load_timing("dynamo"), load_timing("published"));
+        assert_eq!(load_timing("analytical"), load_timing("terms"));
+        let error = load_timing("/nowhere/rates.toml").unwrap_err();
         assert!(error.contains("timing /nowhere/rates.toml"), "{error}");
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("rates.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("rates.toml");
         std::fs::write(&file, "speedup = 2.0\n[curve.terms]\nstep_ms = 5.0\n").unwrap();
         let path = file.display().to_string();
-        assert_eq!(timing(&path).unwrap().speedup, 2.0);
+        assert_eq!(load_timing(&path).unwrap().speedup, 2.0);
         std::fs::write(&file, "speedup = -2.0\n").unwrap();
-        assert!(timing(&path).unwrap_err().contains("speedup"));
+        assert!(load_timing(&path).unwrap_err().contains("speedup"));
     }
 }

@@ -24,15 +24,14 @@ use tokio::signal::unix::signal;
 use tokio::time::sleep;
 use tokio::time::timeout;
 
-/// Largest file that is read, bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// How often the file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long new content must stay unchanged, so that a file caught in mid-write is not applied.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-/// Why the file cannot be used.
+/// The API keys file is unreadable or invalid.
 #[derive(Debug, Error)]
 #[error("api-keys-file {path}: {reason}")]
 pub struct ApiKeysError {
@@ -40,18 +39,18 @@ pub struct ApiKeysError {
     reason: String,
 }
 
-/// One key a line with what it stands for; empty lines and lines that begin with `#` are skipped. No key at all is an
-/// error, since a gateway that was told to ask for keys must not be open.
+/// Reads one key per line, skipping blank lines and `#` comments. A file without keys is an error,
+/// so authentication fails closed.
 pub(crate) fn read(path: &Path) -> Result<Vec<ApiKey>, ApiKeysError> {
-    let wrong = |reason: String| ApiKeysError { path: path.to_owned(), reason };
-    let size = std::fs::metadata(path).map_err(|error| wrong(format!("cannot be read: {error}")))?.len();
-    if size > FILE_BYTES_MAX {
-        return Err(wrong(format!("has {size} bytes, the limit is {FILE_BYTES_MAX}")));
+    let invalid = |reason: String| ApiKeysError { path: path.to_owned(), reason };
+    let size = std::fs::metadata(path).map_err(|error| invalid(format!("cannot be read: {error}")))?.len();
+    if size > MAX_FILE_BYTES {
+        return Err(invalid(format!("has {size} bytes, the limit is {MAX_FILE_BYTES}")));
     }
-    let text = std::fs::read_to_string(path).map_err(|error| wrong(format!("cannot be read: {error}")))?;
-    let keys = keys(&text).map_err(wrong)?;
+    let text = std::fs::read_to_string(path).map_err(|error| invalid(format!("cannot be read: {error}")))?;
+    let keys = parse_keys(&text).map_err(invalid)?;
     if keys.is_empty() {
-        return Err(wrong("holds no key; write one a line, 8 to 512 visible ASCII characters".to_owned()));
+        return Err(invalid("holds no keys; expected one per line, 8 to 512 visible ASCII characters each".to_owned()));
     }
     Ok(keys)
 }
@@ -102,41 +101,41 @@ async fn reread(path: &Path) -> Result<Vec<ApiKey>, String> {
     reading.await.map_err(|error| error.to_string())?
 }
 
-fn keys(text: &str) -> Result<Vec<ApiKey>, String> {
+fn parse_keys(text: &str) -> Result<Vec<ApiKey>, String> {
     let lines = text.lines().map(str::trim).enumerate();
-    let written = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    written.map(|(at, line)| entry(line).map_err(|reason| format!("line {}: {reason}", at + 1))).collect()
+    let entries = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    entries.map(|(index, line)| parse_line(line).map_err(|reason| format!("line {}: {reason}", index + 1))).collect()
 }
 
-fn entry(line: &str) -> Result<ApiKey, String> {
-    let mut words = line.split_whitespace();
-    let mut entry = ApiKey::from(words.next().unwrap_or_default());
-    for word in words {
-        // What is no setting may be a part of a key: it is not repeated.
-        let known = "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed";
-        let unknown = || known.to_owned();
-        let (name, value) = word.split_once('=').ok_or_else(unknown)?;
+fn parse_line(line: &str) -> Result<ApiKey, String> {
+    let mut fields = line.split_whitespace();
+    let mut entry = ApiKey::from(fields.next().unwrap_or_default());
+    for field in fields {
+        // Do not echo an unknown field: it may be part of a key.
+        let message = "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed";
+        let unknown = || message.to_owned();
+        let (name, value) = field.split_once('=').ok_or_else(unknown)?;
         let caller: &mut Caller = &mut entry.caller;
-        let number = |what: &str| value.parse::<i32>().map_err(|_| format!("{what} must be a whole number"));
+        let number = |option: &str| value.parse::<i32>().map_err(|_| format!("{option} must be an integer"));
         match name {
             "tenant" => caller.tenant = value.to_owned(),
             "weight" => caller.weight = u32::try_from(number("weight")?).unwrap_or(0),
-            "priority" => caller.priority_min = number("priority")?,
+            "priority" => caller.min_priority = number("priority")?,
             "budget" => {
                 let tokens = value.parse().ok().filter(|tokens| *tokens > 0);
-                caller.budget = tokens.ok_or("budget must be a whole number of tokens per minute, 1 or more")?;
+                caller.tokens_per_minute = tokens.ok_or("budget must be a positive integer (tokens per minute)")?;
             }
             "cache-group" => caller.cache_group = Some(value.to_owned()),
-            "scopes" => caller.scopes = scopes(value)?,
+            "scopes" => caller.scopes = parse_scopes(value)?,
             _ => return Err(unknown()),
         }
     }
     Ok(entry)
 }
 
-fn scopes(names: &str) -> Result<Vec<Scope>, String> {
+fn parse_scopes(names: &str) -> Result<Vec<Scope>, String> {
     let scope = |name: &str| Scope::ALL.into_iter().find(|scope| scope.as_str() == name);
-    let unknown = || "a scope is pin, select or view; several are joined by commas".to_owned();
+    let unknown = || "scopes must be a comma-separated list of pin, select and view".to_owned();
     names.split(',').map(|name| scope(name).ok_or_else(unknown)).collect()
 }
 
@@ -145,26 +144,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_stand_one_a_line_and_an_empty_file_is_refused() {
-        assert_eq!(keys("# team a\nsecret-one\n\n  secret-two \n"), Ok(vec!["secret-one".into(), "secret-two".into()]));
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("keys");
-        std::fs::write(&file, "# none yet\n").expect("written");
+    fn parses_one_key_per_line_and_rejects_empty_file() {
+        assert_eq!(parse_keys("# team a\nsecret-one\n\n  secret-two \n"), Ok(vec!["secret-one".into(), "secret-two".into()]));
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let file = dir.path().join("keys");
+        std::fs::write(&file, "write keys file").expect("written");
         let error = read(&file).expect_err("no key").to_string();
-        assert!(error.contains("api-keys-file") && error.contains("one a line"), "{error}");
-        assert!(read(&folder.path().join("missing")).is_err());
+        assert!(error.contains("api-keys-file") && error.contains("one per line"), "{error}");
+        assert!(read(&dir.path().join("missing")).is_err());
     }
 
     #[test]
-    fn a_key_may_name_its_tenant_and_a_mistake_is_found_without_showing_a_key() {
+    fn parses_key_options_without_leaking_keys_in_errors() {
         let line = "secret-one tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select";
-        let read = keys(line).expect("good").remove(0);
+        let parsed = parse_keys(line).expect("valid line").remove(0);
         let scopes = vec![Scope::Pin, Scope::Select];
         let caller =
-            Caller { tenant: "search".into(), weight: 4, priority_min: -10, budget: 60_000, scopes, cache_group: None };
-        assert_eq!(read.caller, caller);
-        for wrong in ["key secret", "\nkey color=secret", "key weight=secret", "key scopes=pin,secret", "key scopes="] {
-            let error = keys(wrong).expect_err(wrong);
+            Caller { tenant: "search".into(), weight: 4, min_priority: -10, tokens_per_minute: 60_000, scopes, cache_group: None };
+        assert_eq!(parsed.caller, caller);
+        for invalid in ["key secret", "\nkey color=secret", "key weight=secret", "key scopes=pin,secret", "key scopes="] {
+            let error = parse_keys(invalid).expect_err(invalid);
             assert!(error.starts_with("line ") && !error.contains("secret"), "{error}");
         }
     }

@@ -1,7 +1,7 @@
-//! Owns a node's data folder: its name, its lock, and `node.json` while the node runs.
+//! Manages a node's data directory: the persistent node name, the lock file and `node.json`.
 //!
-//! Called by node start-up (claims a folder) and by the inspection verbs (find running nodes).
-//! Never: two processes in one folder; the lock goes with the process, however it ends.
+//! An exclusive file lock limits each directory to one process. The OS releases the lock even after
+//! a crash.
 
 use std::fs::File;
 use std::fs::TryLockError;
@@ -19,183 +19,183 @@ use starling_ids::NodeId;
 use thiserror::Error;
 
 use crate::config::Config;
-use crate::config::data_home;
+use crate::config::default_data_dir;
 
-/// Name of the key file that `starling up` makes in its data folder.
+/// Name of the key file that `starling up` generates in its data directory.
 pub const KEY_FILE: &str = "cluster.key";
 const LOCK_FILE: &str = "lock";
 const NAME_FILE: &str = "name";
 const NODE_FILE: &str = "node.json";
 
-/// What a running node says about itself in its data folder. Scripts may read it.
+/// Contents of `node.json`, which describes a running node to the CLI and scripts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFile {
     /// The node's name.
     pub name: NodeId,
-    /// Where its cluster port can be dialled from this machine.
+    /// Cluster address, reachable from this machine.
     pub address: SocketAddr,
-    /// Where its HTTP server listens, if it has one.
+    /// HTTP listen address, if any.
     pub http: Option<SocketAddr>,
-    /// The process.
+    /// Process ID.
     pub pid: u32,
-    /// Seconds since 1970 at its start; for people, never compared.
+    /// Start time in Unix seconds. Informational only.
     pub started: u64,
-    /// The cluster key's file; never the key.
+    /// Path of the cluster key file.
     pub key_file: PathBuf,
 }
 
-/// Why a data folder cannot be used, or no running node was found.
+/// An error from acquiring or searching a data directory.
 #[derive(Debug, Error)]
-pub enum HomeError {
-    /// The folder or a file in it.
-    #[error("data folder: {path}: {source}")]
+pub enum DataDirError {
+    /// A file system operation failed.
+    #[error("data directory: {path}: {source}")]
     Io {
-        /// Which.
+        /// The affected file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error(
-        "data folder {path}: another starling runs there{who}; give --data-dir DIR, or add a node with `starling join`"
+        "data directory {path} is locked by another starling process{owner}; pass --data-dir DIR, or add a node with `starling join`"
     )]
-    Taken {
-        /// The folder.
+    Locked {
+        /// The locked directory.
         path: PathBuf,
-        /// Name and process, when `node.json` tells.
-        who: String,
+        /// Node name and PID from `node.json`, or empty if unavailable.
+        owner: String,
     },
-    /// Nowhere to put it.
-    #[error("neither HOME nor XDG_DATA_HOME is set: give --data-dir DIR")]
-    Nowhere,
-    /// A join without a key.
+    /// The default directory cannot be determined.
+    #[error("neither HOME nor XDG_DATA_HOME is set; pass --data-dir DIR")]
+    NoDefaultDir,
+    /// `starling join` found no cluster key.
     #[error(
-        "no cluster key: copy the key file of the first node (its `starling keys path`) here and give --key-file FILE"
+        "no cluster key: copy the first node's key file (see `starling keys path`) and pass --key-file FILE"
     )]
     NoKey,
-    /// Nothing runs here.
-    #[error("no running node found below {0}: start one with `starling up`, or give --node ADDR and --key-file FILE")]
+    /// No node is running under this directory.
+    #[error("no running node found in {0}; start one with `starling up`, or pass --node ADDR and --key-file FILE")]
     NoNode(PathBuf),
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> HomeError + '_ {
-    move |source| HomeError::Io { path: path.to_owned(), source }
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError + '_ {
+    move |source| DataDirError::Io { path: path.to_owned(), source }
 }
 
-/// A claimed data folder. Dropping it removes `node.json` and gives the lock back.
+/// A locked data directory. Dropping it removes `node.json` and releases the lock.
 #[derive(Debug)]
-pub struct Home {
+pub struct DataDir {
     /// The node's name.
     pub name: NodeId,
-    /// The folder.
+    /// Absolute path of the directory.
     pub dir: PathBuf,
-    /// The key file to use; it may not exist yet when `make_key` is set.
+    /// Cluster key file. May not exist yet if `generate_key` is set.
     pub key_file: PathBuf,
-    /// Make the key file when it does not exist: only for `starling up` without --key-file.
-    pub make_key: bool,
+    /// Whether to generate a missing key file. Set only for `starling up` without `--key-file`.
+    pub generate_key: bool,
     _lock: File,
 }
 
-impl Home {
-    /// Chooses and locks a folder: the one given, else `up`'s own, else a free one below `nodes/` for `join`.
-    pub fn claim(config: &Config) -> Result<Self, HomeError> {
+impl DataDir {
+    /// Locks the configured directory. Without one, `up` uses the default directory and `join` a
+    /// free subdirectory of `nodes/`.
+    pub fn acquire(config: &Config) -> Result<Self, DataDirError> {
         let (dir, lock) = match (&config.data_dir, config.join) {
-            (Some(dir), _) => (dir.clone(), lock(dir)?),
+            (Some(dir), _) => (dir.clone(), lock_dir(dir)?),
             (None, false) => {
-                let dir = data_home().ok_or(HomeError::Nowhere)?;
-                let lock = lock(&dir)?;
+                let dir = default_data_dir().ok_or(DataDirError::NoDefaultDir)?;
+                let lock = lock_dir(&dir)?;
                 (dir, lock)
             }
-            (None, true) => claim_slot(&data_home().ok_or(HomeError::Nowhere)?.join("nodes"), config.name.as_ref())?,
+            (None, true) => acquire_node_dir(&default_data_dir().ok_or(DataDirError::NoDefaultDir)?.join("nodes"), config.name.as_ref())?,
         };
-        let dir = std::path::absolute(&dir).map_err(failed(&dir))?;
+        let dir = std::path::absolute(&dir).map_err(io_error(&dir))?;
         let name = match &config.name {
             Some(name) => name.clone(),
-            None => kept_name(&dir, config.join)?,
+            None => load_or_create_name(&dir, config.join)?,
         };
-        let (key_file, make_key) = key_path(config, &dir)?;
-        Ok(Self { name, dir, key_file, make_key, _lock: lock })
+        let (key_file, generate_key) = resolve_key_file(config, &dir)?;
+        Ok(Self { name, dir, key_file, generate_key, _lock: lock })
     }
 
-    /// Whether `starling join` on this machine finds the key without being told.
+    /// Returns whether a local `starling join` finds this key without `--key-file`.
     #[must_use]
     pub fn key_is_default(&self) -> bool {
-        data_home().is_some_and(|home| home.join(KEY_FILE) == self.key_file)
+        default_data_dir().is_some_and(|data_dir| data_dir.join(KEY_FILE) == self.key_file)
     }
 
-    /// Writes `node.json` whole or not at all.
-    pub fn publish(&self, file: &NodeFile) -> Result<(), HomeError> {
+    /// Writes `node.json` atomically.
+    pub fn write_node_file(&self, file: &NodeFile) -> Result<(), DataDirError> {
         let path = self.dir.join(NODE_FILE);
         let text =
-            serde_json::to_string_pretty(file).map_err(|e| HomeError::Io { path: path.clone(), source: e.into() })?;
-        write_whole(&path, &text)
+            serde_json::to_string_pretty(file).map_err(|e| DataDirError::Io { path: path.clone(), source: e.into() })?;
+        write_atomic(&path, &text)
     }
 }
 
-impl Drop for Home {
+impl Drop for DataDir {
     fn drop(&mut self) {
         let path = self.dir.join(NODE_FILE);
         if let Err(error) = std::fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %path.display(), %error, "node.json stays behind; the lock tells that it is old");
+            tracing::warn!(path = %path.display(), %error, "failed to remove node.json; the stale file will be ignored");
         }
     }
 }
 
-/// Every node that runs below a data folder: the folder itself first, then `nodes/*` by name.
-///
-/// `dir` is `--data-dir`; without it the default folder is searched.
-pub fn running(dir: Option<&Path>) -> Result<Vec<(PathBuf, NodeFile)>, HomeError> {
-    let base = dir.map(Path::to_owned).or_else(data_home).ok_or(HomeError::Nowhere)?;
-    let mut folders = vec![base.clone()];
-    folders.extend(slots(&base.join("nodes")));
-    let found: Vec<_> = folders.into_iter().filter_map(|dir| Some((dir.clone(), running_in(&dir)?))).collect();
-    if found.is_empty() { Err(HomeError::NoNode(base)) } else { Ok(found) }
+/// Lists the nodes running in `dir` (or the default data directory), followed by those in
+/// `nodes/*`, sorted by directory name.
+pub fn find_running_nodes(dir: Option<&Path>) -> Result<Vec<(PathBuf, NodeFile)>, DataDirError> {
+    let base = dir.map(Path::to_owned).or_else(default_data_dir).ok_or(DataDirError::NoDefaultDir)?;
+    let mut dirs = vec![base.clone()];
+    dirs.extend(list_node_dirs(&base.join("nodes")));
+    let found: Vec<_> = dirs.into_iter().filter_map(|dir| Some((dir.clone(), read_running_node(&dir)?))).collect();
+    if found.is_empty() { Err(DataDirError::NoNode(base)) } else { Ok(found) }
 }
 
-/// The node that runs in a folder: its file is there and its lock is held.
-fn running_in(dir: &Path) -> Option<NodeFile> {
+/// Reads `node.json` if a process holds the directory's lock.
+fn read_running_node(dir: &Path) -> Option<NodeFile> {
     let text = std::fs::read_to_string(dir.join(NODE_FILE)).ok()?;
     let file = serde_json::from_str(&text).ok()?;
     let lock = File::open(dir.join(LOCK_FILE)).ok()?;
     matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(file)
 }
 
-fn lock(dir: &Path) -> Result<File, HomeError> {
-    std::fs::create_dir_all(dir).map_err(failed(dir))?;
+fn lock_dir(dir: &Path) -> Result<File, DataDirError> {
+    std::fs::create_dir_all(dir).map_err(io_error(dir))?;
     let path = dir.join(LOCK_FILE);
-    let file = File::options().create(true).append(true).open(&path).map_err(failed(&path))?;
+    let file = File::options().create(true).append(true).open(&path).map_err(io_error(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::Error(source)) => Err(HomeError::Io { path, source }),
+        Err(TryLockError::Error(source)) => Err(DataDirError::Io { path, source }),
         Err(TryLockError::WouldBlock) => {
-            let who = running_in(dir).map_or_else(String::new, |f| format!(" ({}, process {})", f.name, f.pid));
-            Err(HomeError::Taken { path: dir.to_owned(), who })
+            let owner = read_running_node(dir).map_or_else(String::new, |node| format!(" ({}, pid {})", node.name, node.pid));
+            Err(DataDirError::Locked { path: dir.to_owned(), owner })
         }
     }
 }
 
-/// A folder below `nodes/`: the one of the name, else the first that no process uses, else a new one.
-fn claim_slot(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, File), HomeError> {
+/// Locks `nodes/NAME`. An unnamed node reuses the first free directory or creates one.
+fn acquire_node_dir(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, File), DataDirError> {
     if let Some(name) = name {
         let dir = nodes.join(name.as_str());
-        let lock = lock(&dir)?;
+        let lock = lock_dir(&dir)?;
         return Ok((dir, lock));
     }
-    // Only folders that were made without a name are taken again: their `name` file says so.
-    for dir in slots(nodes).into_iter().filter(|dir| dir.join(NAME_FILE).exists()) {
-        match lock(&dir) {
-            Err(HomeError::Taken { .. }) => {}
-            claimed => return claimed.map(|lock| (dir, lock)),
+    // Reuse only directories of automatically named nodes, which have a `name` file.
+    for dir in list_node_dirs(nodes).into_iter().filter(|dir| dir.join(NAME_FILE).exists()) {
+        match lock_dir(&dir) {
+            Err(DataDirError::Locked { .. }) => {}
+            result => return result.map(|lock| (dir, lock)),
         }
     }
-    let dir = nodes.join(fresh_name());
-    let lock = lock(&dir)?;
+    let dir = nodes.join(random_node_name());
+    let lock = lock_dir(&dir)?;
     Ok((dir, lock))
 }
 
-fn slots(nodes: &Path) -> Vec<PathBuf> {
+fn list_node_dirs(nodes: &Path) -> Vec<PathBuf> {
     let mut dirs: Vec<PathBuf> =
         std::fs::read_dir(nodes).map(|entries| entries.flatten().map(|e| e.path()).collect()).unwrap_or_default();
     dirs.retain(|dir| dir.is_dir());
@@ -203,74 +203,77 @@ fn slots(nodes: &Path) -> Vec<PathBuf> {
     dirs
 }
 
-/// The name kept in a folder; made on first use. `up` is named after the host, others after host and folder or chance.
-fn kept_name(dir: &Path, join: bool) -> Result<NodeId, HomeError> {
+/// Loads the node name, or stores a new one: the host name for `up`, plus a random suffix for
+/// `join`.
+fn load_or_create_name(dir: &Path, join: bool) -> Result<NodeId, DataDirError> {
     let path = dir.join(NAME_FILE);
     if let Ok(text) = std::fs::read_to_string(&path)
         && let Ok(name) = text.trim().parse()
     {
         return Ok(name);
     }
-    let slot = dir.file_name().and_then(|f| f.to_str()).filter(|f| join && f.starts_with(&host_name()));
-    let text = match slot {
-        Some(slot) => slot.to_owned(),
-        None if join => fresh_name(),
+    let dir_name = dir.file_name().and_then(|f| f.to_str()).filter(|f| join && f.starts_with(&host_name()));
+    let text = match dir_name {
+        Some(dir_name) => dir_name.to_owned(),
+        None if join => random_node_name(),
         None => host_name(),
     };
     let name = NodeId::new(&text)
-        .map_err(|e| HomeError::Io { path: path.clone(), source: io::Error::new(io::ErrorKind::InvalidData, e) })?;
-    write_whole(&path, name.as_str())?;
+        .map_err(|e| DataDirError::Io { path: path.clone(), source: io::Error::new(io::ErrorKind::InvalidData, e) })?;
+    write_atomic(&path, name.as_str())?;
     Ok(name)
 }
 
-/// The host's name as a node name: its first label, lower case, at most 40 bytes, `node` when there is none.
+/// Returns the first label of the host name, lowercased and limited to 40 bytes, or `node` if
+/// empty.
 fn host_name() -> String {
     let text =
         std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::fs::read_to_string("/etc/hostname"));
-    node_name(text.unwrap_or_default().trim())
+    sanitize_host_name(text.unwrap_or_default().trim())
 }
 
-fn node_name(host: &str) -> String {
+fn sanitize_host_name(host: &str) -> String {
     let label = host.split('.').next().unwrap_or_default().to_lowercase();
-    let plain: String =
+    let sanitized: String =
         label.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' || c == '_' { c } else { '-' }).collect();
-    let name: String = plain.trim_matches(['-', '_']).chars().take(40).collect();
+    let name: String = sanitized.trim_matches(['-', '_']).chars().take(40).collect();
     if name.is_empty() { "node".to_owned() } else { name }
 }
 
-/// The host's name and four letters by chance, so that two machines of one image differ.
-fn fresh_name() -> String {
-    let mut chance = RandomState::new().hash_one(std::process::id());
+/// Appends four random letters to the host name, so that machines cloned from one image differ.
+fn random_node_name() -> String {
+    let mut random = RandomState::new().hash_one(std::process::id());
     let mut name = host_name() + "-";
     for _ in 0..4 {
-        name.push(char::from(b'a' + u8::try_from(chance % 26).unwrap_or_default()));
-        chance /= 26;
+        name.push(char::from(b'a' + u8::try_from(random % 26).unwrap_or_default()));
+        random /= 26;
     }
     name
 }
 
-/// The key file, and whether it may be made: given, else in the folder, else the one of `starling up`.
-fn key_path(config: &Config, dir: &Path) -> Result<(PathBuf, bool), HomeError> {
-    if let Some(given) = &config.key_file {
-        return Ok((given.clone(), false));
+/// Returns the key file and whether it may be generated. Tries `--key-file`, `dir`, then the
+/// default data directory.
+fn resolve_key_file(config: &Config, dir: &Path) -> Result<(PathBuf, bool), DataDirError> {
+    if let Some(explicit) = &config.key_file {
+        return Ok((explicit.clone(), false));
     }
-    let own = dir.join(KEY_FILE);
-    if !config.join || own.exists() {
-        return Ok((own, !config.join));
+    let local_key = dir.join(KEY_FILE);
+    if !config.join || local_key.exists() {
+        return Ok((local_key, !config.join));
     }
-    let of_up = data_home().map(|home| home.join(KEY_FILE)).filter(|path| path.exists());
-    of_up.map(|path| (path, false)).ok_or(HomeError::NoKey)
+    let default_key = default_data_dir().map(|data_dir| data_dir.join(KEY_FILE)).filter(|path| path.exists());
+    default_key.map(|path| (path, false)).ok_or(DataDirError::NoKey)
 }
 
-/// Writes beside and renames, so that a reader sees the old text or the new one.
-fn write_whole(path: &Path, text: &str) -> Result<(), HomeError> {
-    let beside = path.with_extension("new");
-    let written = File::create(&beside).and_then(|mut file| {
+/// Writes a temporary file and renames it over `path`.
+fn write_atomic(path: &Path, text: &str) -> Result<(), DataDirError> {
+    let temp_path = path.with_extension("new");
+    let written = File::create(&temp_path).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.write_all(b"\n")?;
         file.sync_all()
     });
-    written.and_then(|()| std::fs::rename(&beside, path)).map_err(failed(path))
+    written.and_then(|()| std::fs::rename(&temp_path, path)).map_err(io_error(path))
 }
 
 #[cfg(test)]
@@ -290,56 +293,56 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_claimed_once_and_free_again_after_the_process() {
+    fn directory_is_locked_until_drop() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(Some(dir.path()), &[("name", "one")], false);
-        let home = Home::claim(&config).unwrap();
-        assert!(home.make_key && home.key_file == dir.path().join(KEY_FILE));
-        let error = Home::claim(&config).unwrap_err();
-        assert!(matches!(error, HomeError::Taken { .. }), "{error}");
-        drop(home);
-        Home::claim(&config).unwrap();
+        let data_dir = DataDir::acquire(&config).unwrap();
+        assert!(data_dir.generate_key && data_dir.key_file == dir.path().join(KEY_FILE));
+        let error = DataDir::acquire(&config).unwrap_err();
+        assert!(matches!(error, DataDirError::Locked { .. }), "{error}");
+        drop(data_dir);
+        DataDir::acquire(&config).unwrap();
     }
 
     #[test]
-    fn node_json_is_found_only_while_its_process_holds_the_folder() {
+    fn node_file_is_ignored_unless_directory_is_locked() {
         let dir = tempfile::tempdir().unwrap();
-        let home = Home::claim(&config(Some(dir.path()), &[("name", "one")], false)).unwrap();
+        let data_dir = DataDir::acquire(&config(Some(dir.path()), &[("name", "one")], false)).unwrap();
         let file = NodeFile {
-            name: home.name.clone(),
+            name: data_dir.name.clone(),
             address: "127.0.0.1:7400".parse().unwrap(),
             http: None,
             pid: 1,
             started: 0,
-            key_file: home.key_file.clone(),
+            key_file: data_dir.key_file.clone(),
         };
-        home.publish(&file).unwrap();
-        assert_eq!(running(Some(dir.path())).unwrap()[0].1, file);
+        data_dir.write_node_file(&file).unwrap();
+        assert_eq!(find_running_nodes(Some(dir.path())).unwrap()[0].1, file);
         let text = std::fs::read_to_string(dir.path().join(NODE_FILE)).unwrap();
-        drop(home);
-        assert!(running(Some(dir.path())).is_err());
+        drop(data_dir);
+        assert!(find_running_nodes(Some(dir.path())).is_err());
         std::fs::write(dir.path().join(NODE_FILE), text).unwrap();
-        assert!(running(Some(dir.path())).is_err(), "a file left by a killed process does not count");
+        assert!(find_running_nodes(Some(dir.path())).is_err(), "a file left by a killed process does not count");
     }
 
     #[test]
-    fn nameless_joins_take_the_first_free_folder_and_keep_its_name() {
+    fn unnamed_join_reuses_free_directory_and_its_name() {
         let nodes = tempfile::tempdir().unwrap();
-        let (first, held) = claim_slot(nodes.path(), None).unwrap();
-        let name = kept_name(&first, true).unwrap();
-        let (second, _) = claim_slot(nodes.path(), None).unwrap();
+        let (first, first_lock) = acquire_node_dir(nodes.path(), None).unwrap();
+        let name = load_or_create_name(&first, true).unwrap();
+        let (second, _) = acquire_node_dir(nodes.path(), None).unwrap();
         assert_ne!(first, second);
-        drop(held);
-        let (again, _) = claim_slot(nodes.path(), None).unwrap();
-        assert_eq!(again, first);
-        assert_eq!(kept_name(&again, true).unwrap(), name);
+        drop(first_lock);
+        let (reused, _) = acquire_node_dir(nodes.path(), None).unwrap();
+        assert_eq!(reused, first);
+        assert_eq!(load_or_create_name(&reused, true).unwrap(), name);
     }
 
     #[test]
-    fn host_names_become_node_names() {
+    fn host_names_are_sanitized() {
         for (host, name) in [("Web01.Example.org", "web01"), ("-x-", "x"), ("", "node"), ("a b", "a-b")] {
-            assert_eq!(node_name(host), name);
+            assert_eq!(sanitize_host_name(host), name);
         }
-        assert!(NodeId::new(&fresh_name()).is_ok());
+        assert!(NodeId::new(&random_node_name()).is_ok());
     }
 }

@@ -1,6 +1,4 @@
-//! The cluster as the gateway sees it, made from the cast's client; and the little that a node without a gateway shows.
-//!
-//! Called by the HTTP server. Translates words, decides nothing.
+//! Adapts the cluster client to the gateway's [`Backend`] trait.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -16,23 +14,23 @@ use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::mesh::Mesh;
 use starling_gateway::Backend;
-use starling_gateway::Call;
-use starling_gateway::Generation;
+use starling_gateway::BackendRequest;
+use starling_gateway::GenerationStream;
 use starling_gateway::Readiness;
-use starling_gateway::View;
-use starling_gateway::Who;
+use starling_gateway::InspectionQuery;
+use starling_gateway::RequestIdentity;
 use starling_ids::ModelId;
-use starling_protocol::constraints::Wishes;
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ServedModel;
-use starling_protocol::rate_limit::Standing;
+use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
 
 use crate::admin;
 
-/// All of the cluster, for the gateway role.
+/// Backend for nodes with the gateway role.
 #[derive(Debug)]
 pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
@@ -44,7 +42,7 @@ impl Backend for ClusterBackend {
         self.client.models()
     }
 
-    fn versions(&self, model: &ModelId, constraints: &Wishes) -> Vec<ServedModel> {
+    fn versions(&self, model: &ModelId, constraints: &RoutingConstraints) -> Vec<ServedModel> {
         self.client.catalog().eligible_versions(model, constraints)
     }
 
@@ -52,42 +50,42 @@ impl Backend for ClusterBackend {
         self.client.is_known_model(model)
     }
 
-    fn reach(&self, model: &ModelId) -> BoxFuture<'static, ()> {
+    fn wait_until_routable(&self, model: &ModelId) -> BoxFuture<'static, ()> {
         let (client, model) = (self.client.clone(), model.clone());
-        async move { client.reach(&model).await }.boxed()
+        async move { client.wait_for_model(&model).await }.boxed()
     }
 
     fn bundle(&self, card: &ModelCard) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>> {
         let (client, card) = (self.client.clone(), card.clone());
-        async move { client.bundle(&card).await }.boxed()
+        async move { client.tokenizer_bundle(&card).await }.boxed()
     }
 
-    fn generate(&self, call: Call) -> BoxFuture<'static, Result<Generation, GenerateError>> {
+    fn generate(&self, call: BackendRequest) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         let client = self.client.clone();
-        let call = client::Call {
+        let call = client::GenerateCall {
             request: call.request,
             spec: call.spec,
             part: call.part,
             time_left: call.deadline,
             trace_parent: call.trace_parent,
             baggage: call.baggage,
-            tenant: call.who.tenant,
-            priority: call.who.priority,
-            weight: call.who.weight,
-            budget: call.who.budget,
+            tenant: call.identity.tenant,
+            priority: call.identity.priority,
+            weight: call.identity.weight,
+            tokens_per_minute: call.identity.tokens_per_minute,
             session: call.session,
-            wishes: call.wishes,
-            slip: call.slip,
+            constraints: call.constraints,
+            trace: call.decision_trace,
         };
         async move { client.generate(call).await.map(StreamExt::boxed) }.boxed()
     }
 
-    fn budget(&self, who: &Who) -> Option<Standing> {
-        self.client.budget(&who.tenant, who.budget)
+    fn rate_limit_status(&self, identity: &RequestIdentity) -> Option<RateLimitStatus> {
+        self.client.rate_limit_status(&identity.tenant, identity.tokens_per_minute)
     }
 
-    fn view(&self, view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-        show(self.mesh.clone(), self.client.catalog(), view)
+    fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+        dashboard_view(self.mesh.clone(), self.client.catalog(), view)
     }
 
     fn readiness(&self) -> Readiness {
@@ -98,28 +96,27 @@ impl Backend for ClusterBackend {
     }
 }
 
-/// What the page shows.
-fn show(mesh: Mesh, catalog: Arc<Catalog>, view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-    async move { admin::view(&mesh, &catalog, view).await.map_err(|fault| GenerateError::Unavailable(fault.to_string())) }
+fn dashboard_view(mesh: Mesh, catalog: Arc<Catalog>, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+    async move { admin::dashboard_json(&mesh, &catalog, view).await.map_err(|error| GenerateError::Unavailable(error.to_string())) }
         .boxed()
 }
 
-/// A node without the gateway role: health, metrics and the page, no models.
+/// Backend for other nodes. Serves only health, metrics and the dashboard.
 #[derive(Debug)]
-pub(crate) struct NodeBackend {
+pub(crate) struct AdminBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
-    /// Set once the node serves.
+    /// Set once startup completes.
     pub(crate) ready: Arc<AtomicBool>,
 }
 
-impl NodeBackend {
+impl AdminBackend {
     fn no_gateway() -> GenerateError {
         GenerateError::Unavailable("this node has no gateway".to_owned())
     }
 }
 
-impl Backend for NodeBackend {
+impl Backend for AdminBackend {
     fn models(&self) -> Vec<ServedModel> {
         Vec::new()
     }
@@ -128,12 +125,12 @@ impl Backend for NodeBackend {
         std::future::ready(Err(Self::no_gateway())).boxed()
     }
 
-    fn generate(&self, _call: Call) -> BoxFuture<'static, Result<Generation, GenerateError>> {
+    fn generate(&self, _call: BackendRequest) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         std::future::ready(Err(Self::no_gateway())).boxed()
     }
 
-    fn view(&self, view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-        show(self.mesh.clone(), self.client.catalog(), view)
+    fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+        dashboard_view(self.mesh.clone(), self.client.catalog(), view)
     }
 
     fn readiness(&self) -> Readiness {

@@ -1,8 +1,7 @@
-//! The actor that owns the HTTP server of a node: its listener, its connections, its drain.
+//! The supervised actor that runs and drains a node's HTTP server.
 //!
-//! Parent: the supervisor `gateway`. Children: none; connections are tasks of the server that it owns.
-//! Bounds: the gateway's permits and connections; its mailbox gets one message at the end of a node's life.
-//! If it dies: its connections break, clients see it at once; it is started again on the same address.
+//! A restart closes all connections and binds the same address again. The mailbox carries only
+//! shutdown messages; the gateway's own limits bound requests and connections.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,7 +17,7 @@ use ractor::RpcReplyPort;
 use starling_cluster::supervision::FailureSignal;
 use starling_cluster::supervision::Handle;
 use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SuperviseError;
+use starling_cluster::supervision::SupervisorError;
 use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::supervision::child;
 use starling_gateway::Backend;
@@ -26,50 +25,47 @@ use starling_gateway::DrainReport;
 use starling_gateway::Gateway;
 use starling_gateway::GatewayConfig;
 use starling_gateway::GatewayError;
-use starling_gateway::MetricsRender;
+use starling_gateway::MetricsRenderer;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::api_keys_file;
 
-/// The server's configuration.
 pub(crate) struct HttpSettings {
     pub(crate) gateway: GatewayConfig,
     /// The file from which the gateway's API keys are reloaded.
     pub(crate) keys_file: Option<PathBuf>,
 }
 
-/// What every start needs.
 #[derive(Clone)]
-struct Args {
+struct HttpActorArgs {
     keys_file: Option<PathBuf>,
     config: GatewayConfig,
     backend: Arc<dyn Backend>,
-    render: MetricsRender,
-    /// The API, or health and metrics alone.
-    api: bool,
-    /// Listens already at the first start, so that a taken address is the error of the one who starts the node.
-    first: Arc<Mutex<Option<Gateway>>>,
+    render_metrics: MetricsRenderer,
+    /// Whether to serve the OpenAI API in addition to health and metrics.
+    serve_api: bool,
+    /// Bound before the actor first starts, so that a bind error fails node startup.
+    prebound: Arc<Mutex<Option<Gateway>>>,
 }
 
-impl Args {
+impl HttpActorArgs {
     async fn bind(&self) -> Result<Gateway, GatewayError> {
-        let (config, backend, render) = (self.config.clone(), self.backend.clone(), self.render.clone());
-        if self.api {
-            Gateway::bind(config, backend, render).await
+        let (config, backend, render_metrics) = (self.config.clone(), self.backend.clone(), self.render_metrics.clone());
+        if self.serve_api {
+            Gateway::bind(config, backend, render_metrics).await
         } else {
-            Gateway::bind_admin(config, backend, render).await
+            Gateway::bind_admin(config, backend, render_metrics).await
         }
     }
 }
 
-/// What the actor is told.
 #[derive(Debug)]
 pub(crate) enum HttpMsg {
-    /// Take nothing new; answer when the last request has ended or the drain time is over.
+    /// Stops accepting requests and replies when the drain completes or times out.
     Drain(RpcReplyPort<DrainReport>),
-    /// The server has ended.
-    Ended(DrainReport),
+    /// The server task has finished.
+    Stopped(DrainReport),
 }
 
 impl ractor::Message for HttpMsg {}
@@ -79,122 +75,121 @@ impl ractor::Message for HttpMsg {}
 pub(crate) struct HttpServer {
     handle: Handle<HttpMsg>,
     address: SocketAddr,
-    drain_max: Duration,
+    drain_timeout: Duration,
 }
 
 impl HttpServer {
-    /// Listens, and serves under the supervisor.
+    /// Binds the listener and spawns the actor under `supervisor`.
     pub(crate) async fn start(
         supervisor: &SupervisorHandle,
         settings: HttpSettings,
         backend: Arc<dyn Backend>,
-        render: MetricsRender,
-        api: bool,
+        render_metrics: MetricsRenderer,
+        serve_api: bool,
     ) -> Result<Self, HttpError> {
         let HttpSettings { gateway: mut config, keys_file } = settings;
-        let mut args = Args { keys_file, config: config.clone(), backend, render, api, first: Arc::default() };
+        let mut args = HttpActorArgs { keys_file, config: config.clone(), backend, render_metrics, serve_api, prebound: Arc::default() };
         let gateway = args.bind().await?;
         let address = gateway.local_addr();
-        // Port 0 was a free port once; a restart takes the same one.
+        // Pin the resolved port so that a restart reuses it.
         config.http = address;
-        let drain_max = config.drain_max();
+        let drain_timeout = config.drain_timeout();
         args.config = config;
-        args.first = Arc::new(Mutex::new(Some(gateway)));
+        args.prebound = Arc::new(Mutex::new(Some(gateway)));
         let handle = Handle::new();
-        let make = move || (Server, args.clone());
-        supervisor.add(child("http", "http-server", Restart::Permanent, &handle, make)).await?;
-        Ok(Self { handle, address, drain_max })
+        let factory = move || (HttpActor, args.clone());
+        supervisor.add(child("http", "http-server", Restart::Permanent, &handle, factory)).await?;
+        Ok(Self { handle, address, drain_timeout })
     }
 
-    /// Where it listens.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Takes nothing new and waits until what runs has ended, at most the drain time.
+    /// Stops accepting requests and waits up to the drain timeout for in-flight ones.
     pub(crate) async fn drain(&self) {
-        // The server keeps its own time; the margin is for closing connections.
-        match self.handle.call(HttpMsg::Drain, self.drain_max + Duration::from_secs(5)).await {
-            Ok(DrainReport { cut_off: 0 }) => tracing::info!("all requests of this gateway have ended"),
-            Ok(DrainReport { cut_off }) => tracing::warn!(cut_off, "the drain time was over before all requests ended"),
-            Err(error) => tracing::warn!(%error, "the HTTP server did not drain"),
+        // The server enforces the timeout. The margin allows for closing connections.
+        match self.handle.call(HttpMsg::Drain, self.drain_timeout + Duration::from_secs(5)).await {
+            Ok(DrainReport { aborted: 0 }) => tracing::info!("gateway drained"),
+            Ok(DrainReport { aborted }) => tracing::warn!(aborted, "drain timed out with requests in flight"),
+            Err(error) => tracing::warn!(%error, "failed to drain HTTP server"),
         }
     }
 }
 
-/// Why there is no HTTP server.
+/// An error from starting the HTTP server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpError {
     #[error(transparent)]
     Gateway(#[from] GatewayError),
     #[error(transparent)]
-    Supervise(#[from] SuperviseError),
+    Supervise(#[from] SupervisorError),
 }
 
-struct Server;
+struct HttpActor;
 
-struct State {
+struct HttpActorState {
     stop: watch::Sender<bool>,
-    asked: Vec<RpcReplyPort<DrainReport>>,
-    ended: Option<DrainReport>,
-    /// Dropped with the state: the server's end, however the actor ends.
-    _serving: JoinSet<()>,
+    drain_waiters: Vec<RpcReplyPort<DrainReport>>,
+    drain_report: Option<DrainReport>,
+    /// Aborts the server task on drop, however the actor exits.
+    _server_task: JoinSet<()>,
 }
 
-impl Actor for Server {
+impl Actor for HttpActor {
     type Msg = HttpMsg;
-    type State = State;
-    type Arguments = Args;
+    type State = HttpActorState;
+    type Arguments = HttpActorArgs;
 
-    async fn pre_start(&self, myself: ActorRef<HttpMsg>, args: Args) -> Result<State, ActorProcessingErr> {
-        let first = args.first.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let gateway = match first {
+    async fn pre_start(&self, myself: ActorRef<HttpMsg>, args: HttpActorArgs) -> Result<HttpActorState, ActorProcessingErr> {
+        let prebound = args.prebound.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let gateway = match prebound {
             Some(gateway) => gateway,
             None => args.bind().await?,
         };
         let reload_keys = api_keys_file::watch(args.keys_file, args.config.api_keys)?;
         let (stop, mut stopped) = watch::channel(false);
-        let mut serving = JoinSet::new();
-        serving.spawn(FailureSignal::new(&myself).monitor(async move {
+        let mut server_task = JoinSet::new();
+        server_task.spawn(FailureSignal::new(&myself).monitor(async move {
             let shutdown = async move {
-                // The sender is gone only with the actor, and then this task is too.
+                // The sender is dropped only with the actor, which also aborts this task.
                 tokio::select! {
                     _ = stopped.wait_for(|stop| *stop) => {}
                     () = reload_keys => {}
                 }
             };
             let report = Box::pin(gateway.serve(shutdown)).await;
-            if myself.send_message(HttpMsg::Ended(report)).is_err() {
-                tracing::debug!("the HTTP server ended after its actor");
+            if myself.send_message(HttpMsg::Stopped(report)).is_err() {
+                tracing::debug!("HTTP server stopped after its actor exited");
             }
         }));
-        Ok(State { stop, asked: Vec::new(), ended: None, _serving: serving })
+        Ok(HttpActorState { stop, drain_waiters: Vec::new(), drain_report: None, _server_task: server_task })
     }
 
     async fn handle(
         &self,
         _myself: ActorRef<HttpMsg>,
         message: HttpMsg,
-        state: &mut State,
+        state: &mut HttpActorState,
     ) -> Result<(), ActorProcessingErr> {
-        match (message, state.ended) {
+        match (message, state.drain_report) {
             (HttpMsg::Drain(reply), None) => {
-                state.asked.push(reply);
+                state.drain_waiters.push(reply);
                 state.stop.send_replace(true);
             }
-            (HttpMsg::Drain(reply), Some(report)) => answer(reply, report),
-            (HttpMsg::Ended(_), _) if !*state.stop.borrow() => return Err("the server ended by itself".into()),
-            (HttpMsg::Ended(report), _) => {
-                state.ended = Some(report);
-                state.asked.drain(..).for_each(|reply| answer(reply, report));
+            (HttpMsg::Drain(reply), Some(report)) => send_report(reply, report),
+            (HttpMsg::Stopped(_), _) if !*state.stop.borrow() => return Err("HTTP server stopped unexpectedly".into()),
+            (HttpMsg::Stopped(report), _) => {
+                state.drain_report = Some(report);
+                state.drain_waiters.drain(..).for_each(|reply| send_report(reply, report));
             }
         }
         Ok(())
     }
 }
 
-fn answer(reply: RpcReplyPort<DrainReport>, report: DrainReport) {
+fn send_report(reply: RpcReplyPort<DrainReport>, report: DrainReport) {
     if reply.send(report).is_err() {
-        tracing::debug!("nobody waits for the drain any more");
+        tracing::debug!("drain report receiver was dropped");
     }
 }

@@ -1,17 +1,16 @@
-//! Shows how far the model has been loaded: a bar on a terminal, one line a stage otherwise. Standard error only.
-//!
-//! Called from the loading thread.
+//! Reports model loading progress on standard error: a progress bar on a terminal, otherwise one
+//! log line per stage.
 
 use std::io::IsTerminal;
 
 use indicatif::ProgressBar;
 use indicatif::ProgressDrawTarget;
 use indicatif::ProgressStyle;
-use starling_engine::Progress;
+use starling_engine::ProgressUpdate;
 
-const STEPS: u64 = 1000;
+const BAR_LENGTH: u64 = 1000;
 
-/// One loading.
+/// Progress display for one model load.
 #[derive(Debug)]
 pub struct LoadProgress {
     bar: Option<ProgressBar>,
@@ -19,33 +18,33 @@ pub struct LoadProgress {
 }
 
 impl LoadProgress {
-    /// Begins; `what` is the file's name.
+    /// Starts a display labeled `model_name`.
     #[must_use]
-    pub fn begin(what: &str) -> Self {
+    pub fn start(model_name: &str) -> Self {
         if !std::io::stderr().is_terminal() {
-            tracing::info!(model = what, "loading the model");
+            tracing::info!(model = model_name, "loading the model");
             return Self { bar: None, stage: "" };
         }
-        let bar = ProgressBar::with_draw_target(Some(STEPS), ProgressDrawTarget::stderr());
+        let bar = ProgressBar::with_draw_target(Some(BAR_LENGTH), ProgressDrawTarget::stderr());
         if let Ok(style) = ProgressStyle::with_template("{prefix} {msg:10} [{bar:40}] {percent:>3} %  {elapsed}") {
             bar.set_style(style.progress_chars("=> "));
         }
-        bar.set_prefix(what.to_owned());
+        bar.set_prefix(model_name.to_owned());
         Self { bar: Some(bar), stage: "" }
     }
 
-    /// Takes one report.
-    pub fn report(&mut self, progress: &Progress) {
-        let news = self.stage != progress.stage;
+    /// Updates the displayed stage and position.
+    pub fn report(&mut self, progress: &ProgressUpdate) {
+        let stage_changed = self.stage != progress.stage;
         self.stage = progress.stage;
         match &self.bar {
             Some(bar) => {
-                if news {
+                if stage_changed {
                     bar.set_message(progress.stage);
                 }
-                bar.set_position(thousandths(progress.share));
+                bar.set_position(bar_position(progress.fraction));
             }
-            None if news => tracing::info!(stage = progress.stage, "loading the model"),
+            None if stage_changed => tracing::info!(stage = progress.stage, "loading the model"),
             None => {}
         }
     }
@@ -59,16 +58,15 @@ impl Drop for LoadProgress {
     }
 }
 
-/// A share of 0 to 1 in steps of the bar.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss, reason = "0 to 1000")]
-fn thousandths(share: f32) -> u64 {
-    (share.clamp(0.0, 1.0) * STEPS as f32) as u64
+fn bar_position(fraction: f32) -> u64 {
+    (fraction.clamp(0.0, 1.0) * BAR_LENGTH as f32) as u64
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn shares_stay_on_the_bar() {
-        assert_eq!([-1.0, 0.0, 0.5, 1.0, 7.0].map(super::thousandths), [0, 0, 500, 1000, 1000]);
+    fn bar_position_is_clamped() {
+        assert_eq!([-1.0, 0.0, 0.5, 1.0, 7.0].map(super::bar_position), [0, 0, 500, 1000, 1000]);
     }
 }

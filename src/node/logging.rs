@@ -1,6 +1,4 @@
-//! Starts the log: lines for people or JSON, on standard error, so that standard output stays for scripts.
-//!
-//! Called once by a starting node.
+//! Initializes text or JSON logging on standard error.
 
 use std::io::IsTerminal;
 
@@ -11,20 +9,20 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::LogFormat;
-use crate::config::variable;
+use crate::config::env_var;
 
-/// The actor library logs each session at `info` and each end of one at `warn`, in its own words and with its own
-/// spans around our lines. What of it matters is logged by us. A filter that names these crates has the last word.
-const QUIET: &str = "ractor=error,ractor_cluster=error";
+/// Suppresses ractor's per-session logs and spans, since Starling logs the relevant events itself.
+/// A user filter that names these crates takes precedence.
+const BASE_FILTER: &str = "ractor=error,ractor_cluster=error";
 
-/// Installs the log for the process. `level` is a level or a filter, checked by the configuration.
-pub fn start(format: LogFormat, level: &str) -> Result<(), String> {
-    let filter = EnvFilter::try_new(format!("{QUIET},{level}")).map_err(|e| e.to_string())?;
-    let colours = std::io::stderr().is_terminal() && variable("NO_COLOR").is_none_or(|v| v.is_empty());
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+/// Installs the global subscriber. `level` is a log level or an `EnvFilter` expression.
+pub fn init(format: LogFormat, level: &str) -> Result<(), String> {
+    let filter = EnvFilter::try_new(format!("{BASE_FILTER},{level}")).map_err(|e| e.to_string())?;
+    let use_color = std::io::stderr().is_terminal() && env_var("NO_COLOR").is_none_or(|v| v.is_empty());
+    let fmt_layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
-        LogFormat::Human => lines.with_ansi(colours).with_filter(filter).boxed(),
-        LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),
+        LogFormat::Human => fmt_layer.with_ansi(use_color).with_filter(filter).boxed(),
+        LogFormat::Json => fmt_layer.json().flatten_event(true).with_filter(filter).boxed(),
     };
     tracing_subscriber::registry().with(layer).try_init().map_err(|e| e.to_string())
 }

@@ -1,7 +1,8 @@
-//! A whole node: started step by step, ended in the reverse order.
+//! Node startup and graceful shutdown.
 //!
-//! Called by `starling up` and `starling join`. Steps: metrics, data folder, key, model, mesh, cast, HTTP server,
-//! node.json. A step that fails undoes those before it. Bounds: the drain ends after [`Config::drain`].
+//! The startup order is metrics, data directory, cluster key, model, mesh, actor tree, HTTP server
+//! and `node.json`. A failed step releases what earlier steps acquired. Shutdown runs in reverse
+//! and drains for at most [`Config::drain_timeout`].
 
 pub mod prometheus;
 pub mod shutdown;
@@ -28,21 +29,21 @@ use std::time::SystemTime;
 use metrics_exporter_prometheus::PrometheusHandle;
 use starling_actors::tree;
 use starling_actors::tree::NodeOptions;
-use starling_actors::worker::config::WorkerRole;
+use starling_actors::worker::config::WorkerConfig;
 use starling_cluster::config::ClusterConfig;
-use starling_cluster::config::Timings;
+use starling_cluster::config::LinkTimeouts;
 use starling_cluster::discovery::Instance;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::membership;
 use starling_cluster::membership::Seeds;
 use starling_cluster::mesh::ClusterError;
-use starling_cluster::mesh::Failed;
+use starling_cluster::mesh::FatalError;
 use starling_sdk::Mesh;
-use starling_cluster::security::KeyError;
+use starling_cluster::security::KeyFileError;
 use starling_cluster::security::KeyRing;
-use starling_cluster::supervision::Policy;
-use starling_cluster::supervision::SuperviseError;
+use starling_cluster::supervision::RestartPolicy;
+use starling_cluster::supervision::SupervisorError;
 use starling_engine::LoadError;
 use starling_engine::LoadedModel;
 use starling_gateway::Backend;
@@ -50,20 +51,20 @@ use starling_gateway::GatewayConfig;
 use starling_gateway::Limits;
 use starling_ids::EndpointName;
 use starling_kv::offload::DiskOptions;
-use starling_kv::offload::TierOptions;
+use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::UcxConfig;
-use starling_kv_transport::Ways;
+use starling_kv_transport::TransportPreference;
 use thiserror::Error;
 
 
 use api_keys_file::ApiKeysError;
 use gateway_backend::ClusterBackend;
-use gateway_backend::NodeBackend;
+use gateway_backend::AdminBackend;
 use crate::config::Config;
 use crate::admin;
-use startup_summary::Facts;
-use data_dir::Home;
-use data_dir::HomeError;
+use startup_summary::StartupSummary;
+use data_dir::DataDir;
+use data_dir::DataDirError;
 use data_dir::NodeFile;
 use http_server::HttpError;
 use http_server::HttpServer;
@@ -71,54 +72,54 @@ use http_server::HttpSettings;
 use starling_hub::HubError;
 
 
-use shutdown::Ending;
+use shutdown::ShutdownSignals;
 
 
-/// How often histograms are folded, so that samples nobody scrapes do not pile up.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+/// Interval for aggregating histogram samples, which otherwise accumulate between scrapes.
+const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why a node did not start. Each message names the step's subject and what would be right.
+/// An error during node startup.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The file with the API keys.
+    /// The API keys file is unreadable or invalid.
     #[error(transparent)]
     ApiKeys(#[from] ApiKeysError),
-    /// The metrics recorder, which a process has once.
+    /// The global metrics recorder could not be installed.
     #[error("metrics: {0}")]
     Metrics(#[from] metrics_exporter_prometheus::BuildError),
-    /// The data folder.
+    /// The data directory is unusable.
     #[error(transparent)]
-    Home(#[from] HomeError),
-    /// The cluster key.
+    DataDir(#[from] DataDirError),
+    /// The cluster key could not be loaded or generated.
     #[error(transparent)]
-    Key(#[from] KeyError),
-    /// The model.
+    Key(#[from] KeyFileError),
+    /// The model failed to load.
     #[error("model: {0}")]
     Model(#[from] LoadError),
-    /// The model's way from the hub.
+    /// The model download failed.
     #[error("model: {0}")]
     Hub(#[from] HubError),
-    /// The node's place in the cluster.
+    /// The node failed to join the cluster.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The cast.
+    /// The actor tree failed to start.
     #[error(transparent)]
-    Cast(#[from] tree::NodeError),
-    /// An actor.
+    ActorTree(#[from] tree::NodeError),
+    /// A supervised actor failed to start.
     #[error(transparent)]
-    Actor(#[from] SuperviseError),
-    /// The folder of the disk tier.
+    Actor(#[from] SupervisorError),
+    /// The disk tier's directory could not be created.
     #[error("kv-disk-dir: {0}: {1}")]
     Disk(PathBuf, std::io::Error),
-    /// The HTTP server.
+    /// The HTTP server failed to start.
     #[error("HTTP: {0}")]
     Http(String),
-    /// It gave up before it was ready.
-    #[error("the node ended before it was ready: {0}")]
-    Ended(String),
-    /// Its boot counter had been lost; it is raised now, and a new start will do.
-    #[error("{0}; it is raised now: start the node again")]
-    Outlived(Failed),
+    /// A fatal error occurred before the node was ready.
+    #[error("node failed during startup: {0}")]
+    Aborted(String),
+    /// The boot counter was lost and has been advanced. Restart the node to recover.
+    #[error("{0}; the boot counter has been advanced, restart the node")]
+    StaleIncarnation(FatalError),
 }
 
 impl From<HttpError> for StartError {
@@ -127,273 +128,274 @@ impl From<HttpError> for StartError {
     }
 }
 
-/// How a node ended.
+/// The reason a node stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// Asked once, everything finished or was cut off at its deadline.
-    InOrder,
-    /// Asked twice.
-    AtOnce,
-    /// It could not go on: too many restarts, or its name belongs to another node.
-    Broken,
-    /// Its boot counter had been lost; it is raised now, and a new start will do.
-    Outlived,
+pub enum ExitReason {
+    /// A signal triggered a drain, which completed or timed out.
+    Graceful,
+    /// A second signal interrupted the drain.
+    Forced,
+    /// A fatal error occurred, such as too many actor restarts or a name conflict.
+    Fatal,
+    /// The boot counter was lost and has been advanced. Restart the node to recover.
+    StaleIncarnation,
 }
 
 /// A running node.
 #[derive(Debug)]
 pub struct Node {
-    facts: Facts,
-    home: Home,
+    summary: StartupSummary,
+    data_dir: DataDir,
     mesh: Mesh,
-    cast: tree::Node,
+    actors: tree::Node,
     http: Option<HttpServer>,
     metrics: PrometheusHandle,
-    drain: Duration,
+    drain_timeout: Duration,
 }
 
 impl Node {
-    /// Starts everything the roles ask for; returns when requests can be served.
+    /// Starts the configured roles and waits until the node is ready.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         let metrics = prometheus::install()?;
         open_file_limit::raise();
-        let home = Home::claim(&config)?;
-        let keys = keys(&home)?;
-        let model = step("model", Box::pin(model_loader::load(&config, &home.dir))).await?;
-        let served = model.as_ref().map(|model| model.card().id.to_string());
-        let mesh = step("mesh", Box::pin(start_mesh(&config, &home, keys))).await?;
-        match Box::pin(Self::on_mesh(&config, &mesh, model, &metrics)).await {
-            Ok((cast, http)) => {
-                let facts = facts(&config, &home, &mesh, served, http.as_ref());
-                home.publish(&node_file(&facts, &home))?;
-                Ok(Self { facts, home, mesh, cast, http, metrics, drain: config.drain })
+        let data_dir = DataDir::acquire(&config)?;
+        let keys = load_keys(&data_dir)?;
+        let model = timed_step("model", Box::pin(model_loader::load(&config, &data_dir.dir))).await?;
+        let model_name = model.as_ref().map(|model| model.card().id.to_string());
+        let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
+        match Box::pin(Self::start_services(&config, &mesh, model, &metrics)).await {
+            Ok((actors, http)) => {
+                let summary = startup_summary(&config, &data_dir, &mesh, model_name, http.as_ref());
+                data_dir.write_node_file(&node_file(&summary, &data_dir))?;
+                Ok(Self { summary, data_dir, mesh, actors, http, metrics, drain_timeout: config.drain_timeout })
             }
             Err(error) => {
                 mesh.leave().await;
-                if let StartError::Outlived(failed) = &error {
-                    step_over(&home, failed);
+                if let StartError::StaleIncarnation(fatal_error) = &error {
+                    recover_stale_incarnation(&data_dir, fatal_error);
                 }
                 Err(error)
             }
         }
     }
 
-    /// What runs.
+    /// Returns the node's addresses, roles and model.
     #[must_use]
-    pub fn facts(&self) -> &Facts {
-        &self.facts
+    pub fn summary(&self) -> &StartupSummary {
+        &self.summary
     }
 
-    /// The node's place in the cluster, for programs that add their own actors.
+    /// Returns the mesh handle, on which applications can spawn their own actors.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
     }
 
-    /// Serves until a signal, or until the node cannot go on; then ends in order.
-    pub async fn run_until(self, ending: &mut Ending) -> End {
-        let end = tokio::select! {
-            () = ending.signal() => End::InOrder,
-            end = self.broken() => end,
-            () = self.upkeep() => End::Broken,
+    /// Serves until a signal or fatal error, then shuts down gracefully.
+    pub async fn run_until(self, signals: &mut ShutdownSignals) -> ExitReason {
+        let reason = tokio::select! {
+            () = signals.recv() => ExitReason::Graceful,
+            reason = self.wait_for_fatal_error() => reason,
+            () = self.run_metrics_upkeep() => ExitReason::Fatal,
         };
-        tracing::info!(drain_secs = self.drain.as_secs(), "ending in order; a second signal ends at once");
+        tracing::info!(drain_secs = self.drain_timeout.as_secs(), "shutting down gracefully; send a second signal to exit immediately");
         tokio::select! {
-            () = Box::pin(self.end()) => end,
-            () = ending.signal() => End::AtOnce,
+            () = Box::pin(self.shutdown()) => reason,
+            () = signals.recv() => ExitReason::Forced,
         }
     }
 
-    /// Ends in order: no new requests, those in flight finish, the cast stops, the cluster is told.
-    pub async fn end(self) {
-        let deadline = Instant::now() + self.drain;
+    /// Drains in-flight requests, stops the actors and leaves the cluster.
+    pub async fn shutdown(self) {
+        let deadline = Instant::now() + self.drain_timeout;
         publish_gateway(&self.mesh, self.http.as_ref(), Lifecycle::Draining);
         if let Some(http) = &self.http {
             http.drain().await;
         }
-        if !self.cast.drain(deadline.saturating_duration_since(Instant::now())).await {
-            tracing::warn!("the drain time was over before all sequences ended");
+        if !self.actors.drain(deadline.saturating_duration_since(Instant::now())).await {
+            tracing::warn!("drain timed out with sequences still running");
         }
-        self.cast.stop().await;
+        self.actors.stop().await;
         self.mesh.leave().await;
-        tracing::info!(name = %self.home.name, "ended");
+        tracing::info!(name = %self.data_dir.name, "node stopped");
     }
 
-    /// Resolves when the node cannot go on.
-    async fn broken(&self) -> End {
-        let failed = self.mesh.failed().await;
-        tracing::error!(reason = %failed, "the node cannot go on");
-        if step_over(&self.home, &failed) { End::Outlived } else { End::Broken }
+    async fn wait_for_fatal_error(&self) -> ExitReason {
+        let fatal_error = self.mesh.failed().await;
+        tracing::error!(reason = %fatal_error, "fatal node error");
+        if recover_stale_incarnation(&self.data_dir, &fatal_error) { ExitReason::StaleIncarnation } else { ExitReason::Fatal }
     }
 
-    async fn upkeep(&self) {
-        let mut ticks = tokio::time::interval(UPKEEP_EVERY);
+    async fn run_metrics_upkeep(&self) {
+        let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
         loop {
             ticks.tick().await;
             self.metrics.run_upkeep();
         }
     }
 
-    async fn on_mesh(
+    async fn start_services(
         config: &Config,
         mesh: &Mesh,
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
     ) -> Result<(tree::Node, Option<HttpServer>), StartError> {
-        let worker = model.map(|model| WorkerRole {
+        let worker = model.map(|model| WorkerConfig {
             model,
             engine: model_loader::engine_label(config.engine).to_owned(),
             count: config.workers,
-            duty: config.worker_role,
+            role: config.worker_role,
         });
         let policy = config.policy.clone();
-        let tiers = tiers(config, mesh)?;
-        let (queue, spread) = (config.queue.clone(), config.spread);
+        let tiers = tier_options(config, mesh)?;
+        let (queue, sharding) = (config.queue.clone(), config.sharding);
         let ucx = UcxConfig { library: config.ucx_lib.clone(), ..UcxConfig::default() };
-        let ways = Ways { only: config.kv_transport, ucx };
-        let (router, joins) = (config.roles.router, !config.seeds.is_empty());
-        let (engine, planner) = (config.manner.clone(), config.planner.clone());
-        let options = NodeOptions { worker, router, policy, tiers, engine, ways, queue, spread, planner, joins };
-        let cast = step("cast", tree::Node::start(mesh, options)).await?;
-        admin::serve(mesh, cast.client().clone());
+        let transports = TransportPreference { forced: config.kv_transport, ucx };
+        let (router, has_seeds) = (config.roles.router, !config.seeds.is_empty());
+        let (engine, planner) = (config.engine_options.clone(), config.planner.clone());
+        let options = NodeOptions { worker, router, policy, tiers, engine, transport: transports, queue, partitioning: sharding, planner, expects_peers: has_seeds };
+        let actors = timed_step("actors", tree::Node::start(mesh, options)).await?;
+        admin::serve(mesh, actors.client().clone());
         let ready = Arc::new(AtomicBool::new(false));
-        let http = start_http(config, mesh, &cast, metrics, ready.clone()).await?;
+        let http = start_http(config, mesh, &actors, metrics, ready.clone()).await?;
         tokio::select! {
-            () = step("workers", cast.ready()) => {}
-            failed = mesh.failed() => return Err(match failed {
-                Failed::Outlived { .. } => StartError::Outlived(failed),
-                failed => StartError::Ended(failed.to_string()),
+            () = timed_step("workers", actors.ready()) => {}
+            fatal_error = mesh.failed() => return Err(match fatal_error {
+                FatalError::StaleIncarnation { .. } => StartError::StaleIncarnation(fatal_error),
+                fatal_error => StartError::Aborted(fatal_error.to_string()),
             }),
         }
         ready.store(true, Ordering::Release);
         publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
-        Ok((cast, http))
+        Ok((actors, http))
     }
 }
 
-/// Raises the boot counter above a past life; whether that was the trouble and is mended.
-fn step_over(home: &Home, failed: &Failed) -> bool {
-    let Failed::Outlived { past, .. } = failed else { return false };
-    let raised = membership::boot_counter::raise_above(&home.dir, *past);
-    raised.inspect_err(|error| tracing::error!(%error, "the boot counter was not raised")).is_ok()
+/// Advances the boot counter past the incarnation known to the cluster. Returns `false` if the
+/// error has another cause or the update fails.
+fn recover_stale_incarnation(data_dir: &DataDir, fatal_error: &FatalError) -> bool {
+    let FatalError::StaleIncarnation { last_incarnation, .. } = fatal_error else { return false };
+    let raised = membership::boot_counter::raise_above(&data_dir.dir, *last_incarnation);
+    raised.inspect_err(|error| tracing::error!(%error, "failed to advance the boot counter")).is_ok()
 }
 
-/// Times a step for the log.
-async fn step<T>(name: &'static str, work: impl Future<Output = T>) -> T {
-    let begun = Instant::now();
+/// Runs a startup step and logs its duration.
+async fn timed_step<T>(name: &'static str, work: impl Future<Output = T>) -> T {
+    let started = Instant::now();
     let result = work.await;
-    tracing::debug!(step = name, ms = begun.elapsed().as_millis(), "start-up");
+    tracing::debug!(step = name, ms = started.elapsed().as_millis(), "startup step finished");
     result
 }
 
-/// Reads the cluster keys; makes one when this is the first start of the first node.
-fn keys(home: &Home) -> Result<KeyRing, KeyError> {
-    if home.make_key && !home.key_file.exists() {
-        let keys = KeyRing::load_or_make(&home.key_file)?;
-        tracing::info!(file = %home.key_file.display(), "made the cluster key; other machines need a copy to join");
+/// Loads the key ring, generating a key on the first `starling up`.
+fn load_keys(data_dir: &DataDir) -> Result<KeyRing, KeyFileError> {
+    if data_dir.generate_key && !data_dir.key_file.exists() {
+        let keys = KeyRing::load_or_create(&data_dir.key_file)?;
+        tracing::info!(file = %data_dir.key_file.display(), "generated cluster key; copy it to other machines to let them join");
         return Ok(keys);
     }
-    KeyRing::load(&home.key_file)
+    KeyRing::load(&data_dir.key_file)
 }
 
-/// The tiers of each worker. The folder of the disk is looked at now, so that a wrong one is a failed start.
-fn tiers(config: &Config, mesh: &Mesh) -> Result<TierOptions, StartError> {
-    let disk = match config.kv_disk.as_ref().filter(|_| config.roles.worker) {
+/// Builds the offload tier options. Creates the disk directory eagerly so that a bad path fails
+/// startup.
+fn tier_options(config: &Config, mesh: &Mesh) -> Result<OffloadOptions, StartError> {
+    let disk = match config.kv_disk_dir.as_ref().filter(|_| config.roles.worker) {
         None => None,
         Some(path) => {
-            // Nodes of one machine may share a disk.
-            let folder = path.join(mesh.node().as_str());
-            std::fs::create_dir_all(&folder).map_err(|error| StartError::Disk(folder.clone(), error))?;
-            Some(DiskOptions { folder, bytes: config.kv_disk_size, file: None })
+            // Nodes on one machine may share the directory.
+            let dir = path.join(mesh.node().as_str());
+            std::fs::create_dir_all(&dir).map_err(|error| StartError::Disk(dir.clone(), error))?;
+            Some(DiskOptions { dir, bytes: config.kv_disk_size, file: None })
         }
     };
-    Ok(TierOptions { host_bytes: config.kv_host, disk })
+    Ok(OffloadOptions { host_bytes: config.kv_host_size, disk })
 }
 
-async fn start_mesh(config: &Config, home: &Home, keys: KeyRing) -> Result<Mesh, ClusterError> {
+async fn start_mesh(config: &Config, data_dir: &DataDir, keys: KeyRing) -> Result<Mesh, ClusterError> {
     let bind = match (config.bind, Seeds::new(&config.seeds)) {
         (Some(bind), _) => bind,
-        (None, Ok(seeds)) => towards(&seeds.resolve().await),
-        // The mesh refuses such a seed by its name.
-        (None, Err(_)) => towards(&[]),
+        (None, Ok(seeds)) => default_bind_address(&seeds.resolve().await),
+        // `Mesh::join` reports the invalid seed.
+        (None, Err(_)) => default_bind_address(&[]),
     };
     Mesh::join(ClusterConfig {
-        name: home.name.clone(),
+        name: data_dir.name.clone(),
         bind,
         advertise: config.advertise,
         seeds: config.seeds.clone(),
-        data_dir: home.dir.clone(),
+        data_dir: data_dir.dir.clone(),
         keys,
         roles: config.roles.names(),
         http: None,
         labels: config.labels.clone(),
         software: concat!("starling ", env!("CARGO_PKG_VERSION")).to_owned(),
-        timings: Timings::default(),
+        timeouts: LinkTimeouts::default(),
     })
     .await
 }
 
-/// This machine's address towards the first seed it has a route to, any free port; all addresses without one. Loopback
-/// only when no seed is elsewhere: others could not reach it.
-fn towards(seeds: &[SocketAddr]) -> SocketAddr {
+/// Returns the local address that routes to the first routable seed, with port 0. Prefers
+/// non-loopback addresses, which remote peers can reach, and falls back to `0.0.0.0`.
+fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
     let source = |seed: &SocketAddr| {
         let any = if seed.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        // Connecting a datagram socket asks the routing table and sends nothing.
+        // Connecting a UDP socket performs a route lookup without sending packets.
         let socket = UdpSocket::bind(any).ok()?;
         socket.connect(seed).ok()?;
         Some(SocketAddr::new(socket.local_addr().ok()?.ip(), 0))
     };
     let sources: Vec<SocketAddr> = seeds.iter().filter_map(source).collect();
-    let elsewhere = sources.iter().find(|source| !source.ip().is_loopback());
-    elsewhere.or(sources.first()).copied().unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
+    let non_loopback = sources.iter().find(|source| !source.ip().is_loopback());
+    non_loopback.or(sources.first()).copied().unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
-/// The HTTP server, when an address is set: the API with the gateway role, else health and metrics.
+/// Starts the HTTP server if an address is configured. Only gateways serve the OpenAI API.
 async fn start_http(
     config: &Config,
     mesh: &Mesh,
-    cast: &tree::Node,
+    actors: &tree::Node,
     metrics: &PrometheusHandle,
     ready: Arc<AtomicBool>,
 ) -> Result<Option<HttpServer>, StartError> {
     let Some(http) = config.http else { return Ok(None) };
-    let api = config.roles.gateway;
-    let (client, of) = (cast.client().clone(), starling_cluster::mesh::Mesh::clone(mesh));
-    let backend: Arc<dyn Backend> = if api {
-        Arc::new(ClusterBackend { client, mesh: of })
+    let serve_api = config.roles.gateway;
+    let (client, backend_mesh) = (actors.client().clone(), starling_cluster::mesh::Mesh::clone(mesh));
+    let backend: Arc<dyn Backend> = if serve_api {
+        Arc::new(ClusterBackend { client, mesh: backend_mesh })
     } else {
-        Arc::new(NodeBackend { client, mesh: of, ready })
+        Arc::new(AdminBackend { client, mesh: backend_mesh, ready })
     };
-    let drain_ms_max = u64::try_from(config.drain.as_millis()).unwrap_or(u64::MAX);
-    let connections_max = open_file_limit::connections_max(config.limits.connections_max);
+    let drain_timeout_ms = u64::try_from(config.drain_timeout.as_millis()).unwrap_or(u64::MAX);
+    let max_connections = open_file_limit::max_connections(config.limits.max_connections);
     let api_keys = config.api_keys_file.as_deref().map(api_keys_file::read).transpose()?.unwrap_or_default().into();
     let session_header = config.session_header.clone();
-    let (tool_parser, reasoning_parser) = (config.tool_parser, config.reasoning_parser);
+    let (tool_parser, reasoning_parser) = (config.tool_call_parser, config.reasoning_parser);
     let settings = GatewayConfig {
         http,
-        drain_ms_max,
-        limits: Limits { connections_max, ..config.limits },
+        drain_timeout_ms,
+        limits: Limits { max_connections, ..config.limits },
         api_keys,
         session_header,
         tool_parser,
         reasoning_parser,
-        request_ms_max: config.request_timeout_secs * 1_000,
-        stream_idle_ms_max: config.stream_idle_timeout_secs * 1_000,
-        stream_buffer_bytes_max: config.stream_buffer_size,
+        request_timeout_ms: config.request_timeout_secs * 1_000,
+        stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
+        max_stream_buffer_bytes: config.stream_buffer_size,
     };
     let metrics = metrics.clone();
     let render = Arc::new(move || metrics.render());
-    let supervisor = mesh.supervisor().child_supervisor("gateway", Policy::default()).await?;
+    let supervisor = mesh.supervisor().child_supervisor("gateway", RestartPolicy::default()).await?;
     let settings = HttpSettings { gateway: settings, keys_file: config.api_keys_file.clone() };
-    let server = step("http", HttpServer::start(&supervisor, settings, backend, render, api)).await?;
+    let server = timed_step("http", HttpServer::start(&supervisor, settings, backend, render, serve_api)).await?;
     Ok(Some(server))
 }
 
-/// Tells the cluster where this node's HTTP server is and, with the gateway role, in which part of its life.
+/// Publishes the HTTP address and, for gateways, the lifecycle state to the service directory.
 fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle) {
     let Some(http) = http.map(HttpServer::address) else { return };
     let Ok(endpoint) = EndpointName::new("starling/gateway/http") else { return };
-    let told = mesh.publish(|record| {
+    let result = mesh.publish(|record| {
         record.http = Some(http);
         record.instances.retain(|instance| instance.endpoint != endpoint);
         if record.roles.iter().any(|role| role == "gateway") {
@@ -402,34 +404,34 @@ fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle)
             record.instances.push(Instance { labels, ..gateway });
         }
     });
-    if let Err(error) = told {
-        tracing::warn!(%error, "the cluster was not told about this gateway");
+    if let Err(error) = result {
+        tracing::warn!(%error, "failed to publish gateway to the service directory");
     }
 }
 
-fn facts(config: &Config, home: &Home, mesh: &Mesh, model: Option<String>, http: Option<&HttpServer>) -> Facts {
-    Facts {
-        name: home.name.clone(),
+fn startup_summary(config: &Config, data_dir: &DataDir, mesh: &Mesh, model: Option<String>, http: Option<&HttpServer>) -> StartupSummary {
+    StartupSummary {
+        name: data_dir.name.clone(),
         address: mesh.address(),
         http: http.map(HttpServer::address),
         roles: config.roles,
         model,
         workers: config.workers,
-        program: std::env::args().next().unwrap_or_else(|| "starling".to_owned()),
-        key_file: home.key_file.display().to_string(),
-        key_is_default: home.key_is_default(),
+        executable: std::env::args().next().unwrap_or_else(|| "starling".to_owned()),
+        key_file: data_dir.key_file.display().to_string(),
+        key_is_default: data_dir.key_is_default(),
     }
 }
 
-fn node_file(facts: &Facts, home: &Home) -> NodeFile {
+fn node_file(summary: &StartupSummary, data_dir: &DataDir) -> NodeFile {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     NodeFile {
-        name: facts.name.clone(),
-        address: facts.address,
-        http: facts.http,
+        name: summary.name.clone(),
+        address: summary.address,
+        http: summary.http,
         pid: std::process::id(),
         started: since_epoch.as_secs(),
-        key_file: home.key_file.clone(),
+        key_file: data_dir.key_file.clone(),
     }
 }
 
@@ -438,9 +440,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_beside_its_seed_binds_loopback() {
-        let bind = towards(&["127.0.0.1:7400".parse().unwrap()]);
+    fn loopback_seed_selects_loopback_bind_address() {
+        let bind = default_bind_address(&["127.0.0.1:7400".parse().unwrap()]);
         assert_eq!(bind.to_string(), "127.0.0.1:0");
-        assert!(towards(&[]).ip().is_unspecified());
+        assert!(default_bind_address(&[]).ip().is_unspecified());
     }
 }

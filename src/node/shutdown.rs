@@ -1,4 +1,4 @@
-//! The two ways to end: in order on the first signal, at once on the second.
+//! Shutdown signals: the first starts a graceful shutdown, and the second forces an exit.
 //!
 //! SIGHUP never stops a node; it only reloads the API keys.
 
@@ -8,17 +8,17 @@ use tokio::signal::unix::Signal;
 use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
 
-/// Ctrl-C and SIGTERM, from the moment of [`Ending::listen`].
+/// Listener for SIGINT and SIGTERM.
 #[derive(Debug)]
-pub struct Ending {
+pub struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
     /// Replaces the default action of SIGHUP, which terminates the process.
     _hangup: Signal,
 }
 
-impl Ending {
-    /// Starts to listen. Before this call a signal ends the process the usual way.
+impl ShutdownSignals {
+    /// Installs the signal handlers, replacing the default actions.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -27,8 +27,8 @@ impl Ending {
         })
     }
 
-    /// Resolves at the next signal. Cancel-safe: a signal is never lost between two calls.
-    pub async fn signal(&mut self) {
+    /// Waits for the next signal. Cancel-safe.
+    pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

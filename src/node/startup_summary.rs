@@ -1,38 +1,38 @@
-//! What a node says when it is ready: one line for scripts, a few for people. Pure.
+//! Formats the startup banner and the machine-readable `ready` line.
 
 use std::net::SocketAddr;
 
 use starling_ids::NodeId;
 
-use crate::config::Roles;
+use crate::config::NodeRoles;
 
-/// What runs.
+/// Description of a node that has finished starting.
 #[derive(Debug, Clone)]
-pub struct Facts {
+pub struct StartupSummary {
     /// The node's name.
     pub name: NodeId,
-    /// Where others dial it.
+    /// Advertised cluster address.
     pub address: SocketAddr,
-    /// Where HTTP listens.
+    /// HTTP listen address, if any.
     pub http: Option<SocketAddr>,
-    /// The parts it runs.
-    pub roles: Roles,
-    /// The served name of its model, when it has workers.
+    /// Enabled components.
+    pub roles: NodeRoles,
+    /// Served model name, if the node has workers.
     pub model: Option<String>,
-    /// Its workers.
+    /// Number of workers.
     pub workers: u16,
-    /// The program as it was called, so that lines to paste work.
-    pub program: String,
-    /// How to name the key file to a person.
+    /// `argv[0]`, used in suggested commands.
+    pub executable: String,
+    /// Display path of the cluster key file.
     pub key_file: String,
-    /// `starling join` on this machine finds the key by itself.
+    /// Whether a local `starling join` finds the key without `--key-file`.
     pub key_is_default: bool,
 }
 
-impl Facts {
-    /// The line that scripts wait for: `ready name=… node=… http=… model=… workers=…`, `-` for what is not there.
+impl StartupSummary {
+    /// Formats `ready name=… node=… http=… model=… workers=…`, with `-` for absent values.
     ///
-    /// A model's name may hold spaces; it is then in double quotes, as JSON writes a string.
+    /// A model name that contains spaces or quotes is written as a JSON string.
     #[must_use]
     pub fn ready_line(&self) -> String {
         let http = self.http.map_or_else(|| "-".to_owned(), |http| http.to_string());
@@ -42,47 +42,46 @@ impl Facts {
         format!("ready name={} node={} http={http} model={model} workers={}", self.name, self.address, self.workers)
     }
 
-    /// What runs here and what to type next.
+    /// Formats the human-readable banner with suggested commands.
     #[must_use]
     pub fn banner(&self) -> String {
-        // Without the default folder `join` does not find the key by itself.
         let key = if self.key_is_default { String::new() } else { format!(" --key-file {}", self.key_file) };
         let mut lines = vec![format!("starling {} · node {}", env!("CARGO_PKG_VERSION"), self.name)];
-        lines.push(format!("  runs      {}", self.parts().join(", ")));
+        lines.push(format!("  roles     {}", self.components().join(", ")));
         if let Some(model) = &self.model {
             lines.push(format!("  model     {model}"));
         }
         lines.push(format!("  cluster   {}   key {}", self.address, self.key_file));
         if let (Some(http), true) = (self.http, self.roles.gateway) {
-            let base = format!("http://{}", dialled(http));
+            let base = format!("http://{}", connect_address(http));
             lines.push(format!("  API       {base}/v1   (OpenAI), metrics at {base}/metrics"));
-            lines.push(format!("  page      {base}/ui"));
+            lines.push(format!("  dashboard {base}/ui"));
             lines.push("\nTry it:".to_owned());
-            lines.push(self.curl(&base));
-            lines.push(format!("  {} chat", self.program));
+            lines.push(self.curl_example(&base));
+            lines.push(format!("  {} chat", self.executable));
         }
-        lines.push(format!("\nAdd a worker:\n  {} join {}{key}\n", self.program, self.address));
+        lines.push(format!("\nAdd a worker:\n  {} join {}{key}\n", self.executable, self.address));
         lines.join("\n")
     }
 
-    fn parts(&self) -> Vec<String> {
-        let mut parts = Vec::new();
+    fn components(&self) -> Vec<String> {
+        let mut components = Vec::new();
         if self.roles.gateway {
-            parts.push("gateway".to_owned());
+            components.push("gateway".to_owned());
         }
         if self.roles.router {
-            parts.push("router".to_owned());
+            components.push("router".to_owned());
         }
         match self.workers {
             0 => {}
-            1 => parts.push("1 worker".to_owned()),
-            n => parts.push(format!("{n} workers")),
+            1 => components.push("1 worker".to_owned()),
+            n => components.push(format!("{n} workers")),
         }
-        parts
+        components
     }
 
-    /// A line that works when pasted into a shell, whatever the model is called.
-    fn curl(&self, base: &str) -> String {
+    /// Builds a `curl` command with a shell-escaped body.
+    fn curl_example(&self, base: &str) -> String {
         let body = serde_json::json!({
             "model": self.model.as_deref().unwrap_or("MODEL"),
             "stream": true,
@@ -93,10 +92,10 @@ impl Facts {
     }
 }
 
-/// The address to dial for a listener; an unspecified one is reached by loopback.
-fn dialled(listening: SocketAddr) -> SocketAddr {
-    let mut address = listening;
-    match listening {
+/// Replaces an unspecified listen address with loopback.
+fn connect_address(listen_address: SocketAddr) -> SocketAddr {
+    let mut address = listen_address;
+    match listen_address {
         SocketAddr::V4(v4) if v4.ip().is_unspecified() => address.set_ip([127, 0, 0, 1].into()),
         SocketAddr::V6(v6) if v6.ip().is_unspecified() => address.set_ip(std::net::Ipv6Addr::LOCALHOST.into()),
         _ => {}
@@ -108,31 +107,31 @@ fn dialled(listening: SocketAddr) -> SocketAddr {
 mod tests {
     use super::*;
 
-    fn facts(model: Option<&str>) -> Facts {
-        Facts {
+    fn summary(model: Option<&str>) -> StartupSummary {
+        StartupSummary {
             name: NodeId::new("one").unwrap(),
             address: "127.0.0.1:7400".parse().unwrap(),
             http: Some("0.0.0.0:8000".parse().unwrap()),
-            roles: Roles { worker: true, router: true, gateway: true },
+            roles: NodeRoles { worker: true, router: true, gateway: true },
             model: model.map(str::to_owned),
             workers: 2,
-            program: "target/release/starling".into(),
+            executable: "target/release/starling".into(),
             key_file: "/k".into(),
             key_is_default: false,
         }
     }
 
     #[test]
-    fn the_ready_line_is_what_scripts_were_promised() {
-        let line = facts(Some("SmolLM2")).ready_line();
+    fn ready_line_format_is_stable() {
+        let line = summary(Some("SmolLM2")).ready_line();
         assert_eq!(line, "ready name=one node=127.0.0.1:7400 http=0.0.0.0:8000 model=SmolLM2 workers=2");
-        assert!(facts(Some("a \"b")).ready_line().contains("model=\"a \\\"b\" workers"));
-        assert!(facts(None).ready_line().contains("model=- "));
+        assert!(summary(Some("a \"b")).ready_line().contains("model=\"a \\\"b\" workers"));
+        assert!(summary(None).ready_line().contains("model=- "));
     }
 
     #[test]
-    fn the_curl_line_survives_a_shell() {
-        let banner = facts(Some("it's")).banner();
+    fn curl_example_is_shell_escaped() {
+        let banner = summary(Some("it's")).banner();
         assert!(banner.contains("http://127.0.0.1:8000/v1/chat/completions"), "{banner}");
         assert!(banner.contains("it'\\''s"), "{banner}");
         assert!(banner.contains("target/release/starling join 127.0.0.1:7400 --key-file /k"), "{banner}");

@@ -12,8 +12,8 @@ type Graph<'a> = BTreeMap<&'a [String], Nodes<'a>>;
 
 /// Describes each forbidden cycle with its edges.
 ///
-/// A cycle is forbidden if it has more than [`MAX_FILES_IN_CYCLE`] files, joins two sibling folders, or joins a
-/// top-level folder and a top-level file.
+/// A cycle is forbidden if it has more than [`MAX_FILES_IN_CYCLE`] files, joins two sibling
+/// folders, or joins a top-level folder and a top-level file.
 pub(crate) fn forbidden_cycles(tree: &ModuleTree) -> Vec<String> {
     let mut files = Graph::new();
     let mut siblings = Graph::new();

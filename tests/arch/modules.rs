@@ -1,4 +1,5 @@
-//! Parses the module tree of a crate and resolves paths through re-exports. Test-only code is skipped.
+//! Parses the module tree of a crate and resolves paths through re-exports. Test-only code is
+//! skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -32,7 +33,8 @@ pub(crate) struct Module {
 }
 
 impl Module {
-    /// Returns the paths that this module depends on. A re-export counts only if the module itself uses the name.
+    /// Returns the paths that this module depends on. A re-export counts only if the module itself
+    /// uses the name.
     pub(crate) fn references(&self) -> impl Iterator<Item = &Segments> {
         self.imports
             .iter()
@@ -145,13 +147,14 @@ impl ModuleTree {
         self.modules.insert(path.to_vec(), module);
     }
 
-    /// Returns the module that defines `path` as written in `scope`, or `None` if it belongs to another crate.
+    /// Returns the module that defines `path` as written in `scope`, or `None` if it belongs to
+    /// another crate.
     pub(crate) fn resolve(&self, scope: &[String], path: &[String]) -> Option<&Module> {
         self.walk(scope, path, 0, false)
     }
 
-    /// `is_local` is set once a segment has named a module of this crate. An unknown name, such as one that a macro
-    /// defines, is then attributed to that module.
+    /// `is_local` is set once a segment has named a module of this crate. An unknown name, such as
+    /// one that a macro defines, is then attributed to that module.
     fn walk(&self, scope: &[String], path: &[String], depth: usize, is_local: bool) -> Option<&Module> {
         let module = self.modules.get(scope).filter(|_| depth <= MAX_REEXPORT_DEPTH)?;
         let Some((name, rest)) = path.split_first() else { return Some(module) };

@@ -1,5 +1,4 @@
-//! The planner over real processes: a side that starves gets a worker of the other one; the hook is told what is wanted, and
-//! which worker was drained; another router takes over from one that is killed.
+//! Planner tests: prefill/decode rebalancing, the scaling hook and leader failover.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -11,143 +10,140 @@ use serde_json::json;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::ask_long;
-use crate::support::harness::until;
+use crate::support::harness::fixed_length_request;
+use crate::support::harness::wait_until;
 
-/// A planner looks once a second, and does nothing in its first looks. Machines are slow.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Allows for the planner's warm-up intervals on a slow machine.
+const PLANNER_TIMEOUT: Duration = Duration::from_secs(90);
 
-const ACTS: [&str; 6] = ["--role", "router,gateway", "--planner", "act", "--planner-interval-secs", "1"];
+const PLANNER_ARGS: [&str; 6] = ["--role", "router,gateway", "--planner", "act", "--planner-interval-secs", "1"];
 
-/// What the leader of the only model says; null while nobody leads.
-async fn plan(cluster: &Cluster, node: &Node) -> Value {
-    cluster.rows("plan", node).await["plans"][0].clone()
+/// Returns the planner status of the only model, or null if there is no leader.
+async fn planner_status(cluster: &Cluster, node: &Node) -> Value {
+    cluster.inspect("plan", node).await["plans"][0].clone()
 }
 
-async fn now(cluster: &Cluster, node: &Node, role: &str) -> u64 {
-    plan(cluster, node).await["outlook"]["now"][role].as_u64().unwrap_or(0)
+async fn replica_count(cluster: &Cluster, node: &Node, role: &str) -> u64 {
+    planner_status(cluster, node).await["outlook"]["now"][role].as_u64().unwrap_or(0)
 }
 
-/// Sends one request after the other, several at a time, until `state` is there.
-async fn under_load<F: Future<Output = bool>>(
-    what: &str,
+/// Runs closed-loop clients until `condition` holds.
+async fn wait_under_load<F: Future<Output = bool>>(
+    description: &str,
     node: &Node,
     clients: usize,
     body: impl Fn(usize, usize) -> Value,
-    state: impl FnMut() -> F,
+    condition: impl FnMut() -> F,
 ) {
-    let client = async |kind: usize| {
-        for turn in 0.. {
-            let (status, told) = node.chat(&body(kind, turn)).await;
-            // One that waited too long on a slow machine is no matter here.
-            assert!(status == 200 || status >= 429, "{status}: {told}");
+    let client = async |client_index: usize| {
+        for request_index in 0.. {
+            let (status, response) = node.chat(&body(client_index, request_index)).await;
+            // Queue timeouts on a slow machine are acceptable.
+            assert!(status == 200 || status >= 429, "{status}: {response}");
         }
     };
     let load = join_all((0..clients).map(client));
     tokio::select! {
-        _ = until(what, PATIENCE, state) => {}
-        _ = load => unreachable!("clients go on for ever"),
+        _ = wait_until(description, PLANNER_TIMEOUT, condition) => {}
+        _ = load => unreachable!("clients loop forever"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_side_that_starves_gets_a_worker_of_the_other_and_gives_it_back_when_the_load_turns() {
+async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
     let cluster = Cluster::new().await;
     let targets = ["--planner-ttft-ms", "5000", "--planner-itl-ms", "1000"];
-    let mut front = cluster.up("front", &[&ACTS[..], &targets].concat()).await;
-    // So slow that they are what is short, also where a busy machine makes everything else slow: a prompt takes 0.7 s, a token 0.14 s.
+    let mut frontend = cluster.up("front", &[&PLANNER_ARGS[..], &targets].concat()).await;
+    // Keep the workers the bottleneck even on a busy machine: 0.7 s per prompt, 0.14 s per token.
     let common = ["--role", "worker", "--max-num-seqs", "2", "--fault", "slow=20"];
-    let prompts =
-        cluster.join("prompts", &[&front.address], &[&common[..], &["--worker-role", "prefill"]].concat()).await;
-    let answers = ["--worker-role", "decode", "--workers", "3"];
-    let answers = cluster.join("answers", &[&front.address], &[&common[..], &answers].concat()).await;
-    front.model.clone_from(&prompts.model);
-    let (model, of) = (front.model.clone(), |role: &'static str| now(&cluster, &front, role));
-    until("it looks", PATIENCE, async || of("prefill").await == 1 && of("decode").await == 3).await;
-    // Long prompts that nobody has seen before, and short answers.
-    let long = |kind: usize, turn: usize| ask_long(&model, &format!("{kind} {turn} {}", "of the sea ".repeat(90)), 2);
-    under_load("a worker computes prompts", &front, 6, long, async || of("prefill").await >= 2).await;
-    assert!(cluster.lists("answers", &front).await && of("decode").await >= 1, "one that answers stays");
-    let said = plan(&cluster, &front).await;
+    let prefill_node =
+        cluster.join("prefill-node", &[&frontend.address], &[&common[..], &["--worker-role", "prefill"]].concat()).await;
+    let decode_args = ["--worker-role", "decode", "--workers", "3"];
+    let decode_node = cluster.join("decode-node", &[&frontend.address], &[&common[..], &decode_args].concat()).await;
+    frontend.model.clone_from(&prefill_node.model);
+    let (model, replicas) = (frontend.model.clone(), |role: &'static str| replica_count(&cluster, &frontend, role));
+    wait_until("the planner sees all workers", PLANNER_TIMEOUT, async || replicas("prefill").await == 1 && replicas("decode").await == 3).await;
+    // Long uncached prompts with short outputs.
+    let prefill_heavy = |client_index: usize, request_index: usize| fixed_length_request(&model, &format!("{client_index} {request_index} {}", "of the sea ".repeat(90)), 2);
+    wait_under_load("a decode worker switches to prefill", &frontend, 6, prefill_heavy, async || replicas("prefill").await >= 2).await;
+    assert!(cluster.lists_instances_of("decode-node", &frontend).await && replicas("decode").await >= 1, "at least one decode worker should remain");
+    let status = planner_status(&cluster, &frontend).await;
     // The history is newest first and may also hold scaling advice.
-    let first = said["past"]
+    let first = status["past"]
         .as_array()
         .and_then(|past| past.iter().rfind(|row| row["outcome"] != "advised"))
         .expect("a decision");
     assert_eq!(first["outcome"], "done", "{first}");
     assert!(first["reason"].as_str().is_some_and(|reason| reason.contains("prompts need")), "{first}");
-    // Then the other way round.
-    // A prefill worker may become a decode worker or an aggregated one.
-    let before = of("prefill").await;
-    let short = |kind: usize, turn: usize| ask_long(&model, &format!("{kind} {turn}"), 16);
-    under_load("it answers again", &front, 10, short, async || of("decode").await + of("both").await > 4 - before)
+    // Under decode-heavy load, a prefill worker may become a decode or an aggregated worker.
+    let before = replicas("prefill").await;
+    let decode_heavy = |client_index: usize, request_index: usize| fixed_length_request(&model, &format!("{client_index} {request_index}"), 16);
+    wait_under_load("a prefill worker switches back", &frontend, 10, decode_heavy, async || replicas("decode").await + replicas("both").await > 4 - before)
         .await;
-    drop(answers);
+    drop(decode_node);
 }
 
-/// A hook that writes what it gets into a file, whole or not at all.
-fn hook(cluster: &Cluster, name: &str) -> (PathBuf, PathBuf) {
+/// Creates a hook that saves its input atomically. Returns the script and output paths.
+fn write_hook_script(cluster: &Cluster, name: &str) -> (PathBuf, PathBuf) {
     let (path, out) = (cluster.path().join(format!("{name}.sh")), cluster.path().join(format!("{name}.json")));
-    let text = format!("#!/bin/sh\ncat > {0}.new && mv {0}.new {0}\necho told >&2\n", out.display());
+    let text = format!("#!/bin/sh\ncat > {0}.new && mv {0}.new {0}\necho invoked >&2\n", out.display());
     std::fs::write(&path, text).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
     (path, out)
 }
 
-/// The last order that one of the hooks got.
-fn order(files: &[PathBuf]) -> Option<Value> {
+fn read_hook_payload(files: &[PathBuf]) -> Option<Value> {
     let read = |file: &PathBuf| Some(serde_json::from_str(&std::fs::read_to_string(file).ok()?).expect("JSON"));
     files.iter().find_map(read)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_hook_is_told_what_is_wanted_and_whom_to_stop_and_another_router_leads_when_one_is_killed() {
+async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     let cluster = Cluster::new().await;
-    let ((one_hook, one_file), (two_hook, two_file)) = (hook(&cluster, "one"), hook(&cluster, "two"));
+    let ((one_hook, one_file), (two_hook, two_file)) = (write_hook_script(&cluster, "one"), write_hook_script(&cluster, "two"));
     let files = [one_file, two_file];
-    let acts = |hook: &PathBuf| {
-        let own = ["--planner-max-replicas", "2", "--planner-hook", hook.to_str().unwrap()].map(str::to_owned);
-        ACTS.map(str::to_owned).into_iter().chain(own).collect::<Vec<String>>()
+    let args_with_hook = |hook: &PathBuf| {
+        let hook_args = ["--planner-max-replicas", "2", "--planner-hook", hook.to_str().unwrap()].map(str::to_owned);
+        PLANNER_ARGS.map(str::to_owned).into_iter().chain(hook_args).collect::<Vec<String>>()
     };
-    let args = acts(&one_hook);
+    let args = args_with_hook(&one_hook);
     let one = cluster.up("one", &args.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    let args = acts(&two_hook);
+    let args = args_with_hook(&two_hook);
     let mut two = cluster.join("two", &[&one.address], &args.iter().map(String::as_str).collect::<Vec<_>>()).await;
     let worker = ["--role", "worker", "--workers", "1", "--max-num-seqs", "2"];
     let first = cluster.join("first", &[&one.address], &worker).await;
     two.model.clone_from(&first.model);
     let model = two.model.clone();
-    until("somebody leads", PATIENCE, async || now(&cluster, &one, "both").await == 1).await;
-    let body = |kind: usize, turn: usize| ask_long(&model, &format!("{kind} {turn}"), 100);
-    under_load("the hook is told", &two, 8, body, async || order(&files).is_some()).await;
-    let told = order(&files).unwrap();
-    assert_eq!((&told["version"], &told["model"]), (&json!(1), &json!(model)), "{told}");
-    assert_eq!(told["roles"][0], json!({"role": "both", "now": 1, "wanted": 2}), "{told}");
+    wait_until("a planner leader is elected", PLANNER_TIMEOUT, async || replica_count(&cluster, &one, "both").await == 1).await;
+    let body = |client_index: usize, request_index: usize| fixed_length_request(&model, &format!("{client_index} {request_index}"), 100);
+    wait_under_load("the hook receives a scale-up", &two, 8, body, async || read_hook_payload(&files).is_some()).await;
+    let payload = read_hook_payload(&files).unwrap();
+    assert_eq!((&payload["version"], &payload["model"]), (&json!(1), &json!(model)), "{payload}");
+    assert_eq!(payload["roles"][0], json!({"role": "both", "now": 1, "wanted": 2}), "{payload}");
     assert_eq!(
-        (&told["workers"][0]["worker"], &told["workers"][0]["role"]),
+        (&payload["workers"][0]["worker"], &payload["workers"][0]["role"]),
         (&json!("first/0"), &json!("both")),
-        "{told}"
+        "{payload}"
     );
-    assert_eq!(told["remove"], json!([]));
-    // As whoever starts workers would do.
+    assert_eq!(payload["remove"], json!([]));
+    // Act as the orchestrator and start the requested worker.
     let second = cluster.join("second", &[&one.address], &worker).await;
-    until("it is counted", PATIENCE, async || now(&cluster, &two, "both").await == 2).await;
+    wait_until("the planner sees the new worker", PLANNER_TIMEOUT, async || replica_count(&cluster, &two, "both").await == 2).await;
     files.iter().for_each(|file| drop(std::fs::remove_file(file)));
-    // Nothing comes any more: one of them is drained, and then the hook is told to stop it.
-    until("the hook is told again", PATIENCE, async || order(&files).is_some()).await;
-    let told = order(&files).unwrap();
-    assert_eq!(told["roles"][0], json!({"role": "both", "now": 1, "wanted": 1}), "{told}");
-    let drained = told["remove"][0].as_str().expect("somebody").to_owned();
-    assert!(["first/0", "second/0"].contains(&drained.as_str()), "{told}");
-    let row = cluster.rows("instances", &one).await;
-    let drains = row.as_array().unwrap().iter().find(|row| drained.starts_with(row["node"].as_str().unwrap()));
-    assert_eq!(drains.expect("it runs")["lifecycle"], "draining");
-    // Whoever leads is killed; the other one goes on.
-    let leader = plan(&cluster, &two).await["leader"].as_str().expect("a leader").to_owned();
-    let (dies, lives) = if leader == one.name { (&one, &two) } else { (&two, &one) };
-    dies.signal("KILL").await;
-    let next = async || plan(&cluster, lives).await;
-    until("another one leads", PATIENCE, async || next().await["leader"] == lives.name.as_str()).await;
-    until("and looks", PATIENCE, async || now(&cluster, lives, "both").await == 1).await;
+    // Without load, the planner drains one worker and passes it to the hook for removal.
+    wait_until("the hook receives a scale-down", PLANNER_TIMEOUT, async || read_hook_payload(&files).is_some()).await;
+    let payload = read_hook_payload(&files).unwrap();
+    assert_eq!(payload["roles"][0], json!({"role": "both", "now": 1, "wanted": 1}), "{payload}");
+    let drained = payload["remove"][0].as_str().expect("a worker to remove").to_owned();
+    assert!(["first/0", "second/0"].contains(&drained.as_str()), "{payload}");
+    let row = cluster.inspect("instances", &one).await;
+    let drained_row = row.as_array().unwrap().iter().find(|row| drained.starts_with(row["node"].as_str().unwrap()));
+    assert_eq!(drained_row.expect("the drained worker should be listed")["lifecycle"], "draining");
+    let leader = planner_status(&cluster, &two).await["leader"].as_str().expect("a leader").to_owned();
+    let (killed, survivor) = if leader == one.name { (&one, &two) } else { (&two, &one) };
+    killed.signal("KILL").await;
+    let survivor_status = async || planner_status(&cluster, survivor).await;
+    wait_until("the surviving router becomes leader", PLANNER_TIMEOUT, async || survivor_status().await["leader"] == survivor.name.as_str()).await;
+    wait_until("the new leader sees the worker", PLANNER_TIMEOUT, async || replica_count(&cluster, survivor, "both").await == 1).await;
     drop((first, second));
 }

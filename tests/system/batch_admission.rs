@@ -5,12 +5,12 @@ use serde_json::json;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
 use crate::support::harness::client;
 use crate::support::harness::post;
-use crate::support::harness::stream_from;
-use crate::support::harness::until;
+use crate::support::harness::open_stream;
+use crate::support::harness::wait_until;
 
 /// A node with one fast simulated worker.
 pub(crate) async fn fast_node(cluster: &Cluster, flags: &[&str]) -> Node {
@@ -25,7 +25,7 @@ async fn concurrent_batches_complete_on_one_slot() {
     let node = fast_node(&cluster, &["--max-num-seqs", "1", "--max-num-waiting-seqs", "1"]).await;
     let url = node.url("/v1/completions");
     let body = json!({"model": node.model, "prompt": vec!["a"; 3], "n": 16, "max_tokens": 2, "ignore_eos": true});
-    let streamed = async { stream_from(&url, &body).await.rest().await };
+    let streamed = async { open_stream(&url, &body).await.read_to_end().await };
     let (replies, streamed) = tokio::join!(join_all([post(&url, &body), post(&url, &body)]), streamed);
     assert!(streamed.done, "{:?}", streamed.error);
     for (status, reply) in replies {
@@ -39,9 +39,9 @@ async fn long_batch_leaves_a_slot_for_other_clients() {
     let cluster = Cluster::new().await;
     let node = cluster.up("a", &["--workers", "1", "--max-num-seqs", "4"]).await;
     let body = json!({"model": node.model, "prompt": vec!["a"; 16], "n": 16, "max_tokens": 30_000, "ignore_eos": true});
-    let _batch = stream_from(&node.url("/v1/completions"), &body).await;
-    until("the batch uses the spare slots", PATIENCE, async || reservations(&node).await == 3.0).await;
-    assert_eq!(node.chat(&ask(&node.model, "hello", 2)).await.0, 200);
+    let _batch = open_stream(&node.url("/v1/completions"), &body).await;
+    wait_until("the batch uses the spare slots", WAIT_TIMEOUT, async || reservations(&node).await == 3.0).await;
+    assert_eq!(node.chat(&chat_request(&node.model, "hello", 2)).await.0, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +56,7 @@ async fn unread_stream_releases_its_reservation_when_the_engine_finishes() {
     });
     let unread = client().post(node.url("/v1/completions")).json(&body).send().await.unwrap();
     assert_eq!(unread.status(), 200);
-    until("no reservation is held", PATIENCE, async || reservations(&node).await == 0.0).await;
+    wait_until("no reservation is held", WAIT_TIMEOUT, async || reservations(&node).await == 0.0).await;
 }
 
 async fn reservations(node: &Node) -> f64 {

@@ -1,8 +1,9 @@
 //! Seeded process faults under streaming load.
 //!
-//! Two gateways, two routers and four simulated workers. Routers and workers are killed, terminated or frozen and then
-//! recover; one router and one aggregated worker are always healthy. Every output must equal that of the undisturbed
-//! cluster, and nothing may leak. `STARLING_CHAOS_SEED` and `STARLING_CHAOS_SECONDS` select the schedule and its length.
+//! Two gateways, two routers and four simulated workers. Routers and workers are killed, terminated
+//! or frozen and then recover; one router and one aggregated worker are always healthy. Every
+//! output must equal that of the undisturbed cluster, and nothing may leak. `STARLING_CHAOS_SEED`
+//! and `STARLING_CHAOS_SECONDS` select the schedule and its length.
 
 use std::cell::Cell;
 use std::net::TcpListener;
@@ -20,12 +21,12 @@ use tokio::time::sleep;
 use tokio::time::timeout;
 
 use crate::support::harness::Cluster;
-use crate::support::harness::Events;
+use crate::support::harness::SseStream;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask_long;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::fixed_length_request;
 use crate::support::harness::client;
-use crate::support::harness::until;
+use crate::support::harness::wait_until;
 
 const API_KEY: &str = "chaos-test-key";
 const CLIENTS: usize = 12;
@@ -77,7 +78,8 @@ impl Deployment {
     async fn new() -> Self {
         let cluster = Cluster::new().await;
         std::fs::write(cluster.path().join("api-keys"), format!("{API_KEY} scopes=pin\n")).unwrap();
-        // Below the ephemeral range, so that no outgoing connection takes the port of a node that is restarting.
+        // Below the ephemeral range, so that no outgoing connection takes the port of a node that
+        // is restarting.
         let addresses = (10_000 + std::process::id() % 1_000 * 10..32_768)
             .map(|port| format!("127.0.0.1:{port}"))
             .filter(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok())
@@ -145,21 +147,22 @@ async fn complete(gateway: &Node, body: &Value, worker: Option<&str>) -> Result<
     if response.status() != 200 {
         return Err(format!("{}: {:?}", response.status(), response.text().await));
     }
-    let output = Events::from(response).rest().await;
-    if output.done && output.finish.is_some() && output.error.is_none() {
+    let output = SseStream::from(response).read_to_end().await;
+    if output.done && output.finish_reason.is_some() && output.error.is_none() {
         Ok(output.text)
     } else {
         Err(format!("incomplete stream: {output:?}"))
     }
 }
 
-/// Records the outputs of the undisturbed cluster for prompts with shared prefixes of several lengths.
+/// Records the outputs of the undisturbed cluster for prompts with shared prefixes of several
+/// lengths.
 async fn record_samples(gateway: &Node, rng: &mut StdRng) -> Vec<Sample> {
     let mut requests = Vec::new();
     for words in [4, 100, 600, 1_500] {
         let prefix: Vec<String> = (0..words).map(|_| rng.random_range(0..10_000).to_string()).collect();
         for tokens in [20, 80, 200] {
-            let mut request = ask_long("simulated", &format!("{} {tokens}", prefix.join(" ")), tokens);
+            let mut request = fixed_length_request("simulated", &format!("{} {tokens}", prefix.join(" ")), tokens);
             request["stream"] = true.into();
             requests.push(request);
         }
@@ -187,16 +190,16 @@ async fn run_client(gateways: &[Node], samples: &[Sample], mut rng: StdRng, stop
 
 async fn wait_until_healthy(node: &Node) {
     let healthy = async || client().get(node.url("/health")).send().await.is_ok_and(|reply| reply.status() == 200);
-    until(&format!("{} is healthy", node.name), PATIENCE, healthy).await;
+    wait_until(&format!("{} is healthy", node.name), WAIT_TIMEOUT, healthy).await;
 }
 
 async fn wait_until_converged_and_idle(nodes: &[Node]) {
     for node in nodes {
         wait_until_healthy(node).await;
         let converged = async || node.metric("starling_gossip_members", "").await as usize == nodes.len();
-        until(&format!("{} sees every member", node.name), PATIENCE, converged).await;
+        wait_until(&format!("{} sees every member", node.name), WAIT_TIMEOUT, converged).await;
         for gauge in ZERO_WHEN_IDLE {
-            until(&format!("{gauge} is 0 on {}", node.name), HANG_TIMEOUT, async || {
+            wait_until(&format!("{gauge} is 0 on {}", node.name), HANG_TIMEOUT, async || {
                 node.metric(gauge, "").await == 0.0
             })
             .await;
@@ -242,7 +245,7 @@ async fn streams_survive_killed_terminated_and_frozen_nodes() {
         for worker in ["w0/0", "w1/0", "w2/0"] {
             let Sample { request, expected } = &samples[0];
             let served = async || complete(gateway, request, Some(worker)).await.as_ref() == Ok(expected);
-            until(&format!("{} can use {worker}", gateway.name), PATIENCE, served).await;
+            wait_until(&format!("{} can use {worker}", gateway.name), WAIT_TIMEOUT, served).await;
         }
     }
     wait_until_converged_and_idle(&nodes).await;

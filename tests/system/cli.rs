@@ -1,23 +1,23 @@
-//! What scripts rely on: exit codes, streams, the key's mode, the inspection verbs, clear errors.
+//! CLI behavior: exit codes, output streams, key file permissions, inspection commands and errors.
 
 use std::os::unix::fs::PermissionsExt;
 
 use serde_json::Value;
 
 use crate::support::harness::Cluster;
-use crate::support::harness::ask;
+use crate::support::harness::chat_request;
 use crate::support::harness::client;
 
-fn text(bytes: &[u8]) -> String {
+fn lossy_utf8(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_settings_end_with_2_and_one_line() {
+async fn invalid_settings_exit_with_2_and_a_one_line_error() {
     let cluster = Cluster::new().await;
     let file = cluster.path().join("wrong.toml");
     std::fs::write(&file, "worker = 2\n").unwrap();
-    for (args, says) in [
+    for (args, expected) in [
         (vec!["up", "--workers", "0"], "workers"),
         (vec!["up", "--engine", "tgi"], "embedded, simulated, vllm"),
         (vec!["up", "--engine", "vllm"], "--engine-url"),
@@ -27,30 +27,30 @@ async fn wrong_settings_end_with_2_and_one_line() {
         (vec!["join", "no-port", "--engine", "simulated"], "HOST:PORT"),
     ] {
         let out = cluster.run(&args).await;
-        let error = text(&out.stderr);
+        let error = lossy_utf8(&out.stderr);
         assert_eq!(out.status.code(), Some(2), "{args:?}: {error}");
-        assert!(error.contains(says) && error.trim().lines().count() == 1, "{args:?}: {error}");
+        assert!(error.contains(expected) && error.trim().lines().count() == 1, "{args:?}: {error}");
         assert!(out.stdout.is_empty(), "{args:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_without_a_key_says_what_to_do() {
+async fn join_without_key_suggests_key_file_flag() {
     let cluster = Cluster::new().await;
     let out = cluster.run(&["join", "127.0.0.1:1", "--engine", "simulated"]).await;
     assert_eq!(out.status.code(), Some(1));
-    assert!(text(&out.stderr).contains("--key-file"), "{}", text(&out.stderr));
+    assert!(lossy_utf8(&out.stderr).contains("--key-file"), "{}", lossy_utf8(&out.stderr));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_running_node_ends_with_3() {
+async fn missing_node_exits_with_3() {
     let cluster = Cluster::new().await;
     let out = cluster.run(&["nodes"]).await;
-    assert_eq!(out.status.code(), Some(3), "{}", text(&out.stderr));
+    assert_eq!(out.status.code(), Some(3), "{}", lossy_utf8(&out.stderr));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_effective_configuration_names_its_sources() {
+async fn config_shows_the_source_of_each_setting() {
     let cluster = Cluster::new().await;
     let out =
         cluster.command(&["config", "--json", "--workers", "7"]).env("STARLING_KV_CACHE_MEMORY_MIB", "99").output().await.unwrap();
@@ -62,7 +62,7 @@ async fn the_effective_configuration_names_its_sources() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_leaves_early_is_no_failure() {
+async fn closed_stdout_is_not_an_error() {
     let cluster = Cluster::new().await;
     for args in [&["config"][..], &["config", "--json"]] {
         let mut child = cluster
@@ -73,68 +73,68 @@ async fn a_reader_that_leaves_early_is_no_failure() {
             .unwrap();
         drop(child.stdout.take());
         let out = child.wait_with_output().await.unwrap();
-        assert!(out.status.success(), "{}", text(&out.stderr));
+        assert!(out.status.success(), "{}", lossy_utf8(&out.stderr));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_start_makes_a_private_key_and_verbs_find_the_node_by_its_folder() {
+async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
     let cluster = Cluster::new().await;
-    // No --key-file and no --data-dir: the defaults below HOME, which is the temporary folder.
+    // `--key-file` and `--data-dir` default to paths under HOME, which is the temporary directory.
     let args = ["up", "--engine", "simulated", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0"];
     let home = cluster.path().join(".local/share/starling");
     let mut child = cluster.command(&args).stdout(std::process::Stdio::piped()).spawn().unwrap();
     let mut lines = tokio::io::BufReader::new(child.stdout.take().unwrap());
-    let mut seen = String::new();
-    while !seen.contains("ready name=") {
+    let mut banner = String::new();
+    while !banner.contains("ready name=") {
         use tokio::io::AsyncBufReadExt;
-        assert!(lines.read_line(&mut seen).await.unwrap() > 0, "it ended: {seen}");
+        assert!(lines.read_line(&mut banner).await.unwrap() > 0, "node exited before it was ready: {banner}");
     }
     let mode = std::fs::metadata(home.join("cluster.key")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert!(seen.contains("curl -N http://127.0.0.1:"), "{seen}");
-    for verb in ["nodes", "instances", "actors"] {
-        let table = cluster.run(&[verb]).await;
-        assert!(table.status.success(), "{verb}: {}", text(&table.stderr));
-        assert!(text(&table.stdout).lines().count() > 1, "{verb}: {}", text(&table.stdout));
+    assert!(banner.contains("curl -N http://127.0.0.1:"), "{banner}");
+    for subcommand in ["nodes", "instances", "actors"] {
+        let table = cluster.run(&[subcommand]).await;
+        assert!(table.status.success(), "{subcommand}: {}", lossy_utf8(&table.stderr));
+        assert!(lossy_utf8(&table.stdout).lines().count() > 1, "{subcommand}: {}", lossy_utf8(&table.stdout));
     }
-    let answer = cluster.run(&["chat", "-m", "hello", "--max-tokens", "8", "--stats"]).await;
-    assert!(answer.status.success() && !answer.stdout.is_empty(), "{}", text(&answer.stderr));
-    assert!(text(&answer.stderr).contains("tokens/s"), "{}", text(&answer.stderr));
+    let chat_output = cluster.run(&["chat", "-m", "hello", "--max-tokens", "8", "--stats"]).await;
+    assert!(chat_output.status.success() && !chat_output.stdout.is_empty(), "{}", lossy_utf8(&chat_output.stderr));
+    assert!(lossy_utf8(&chat_output.stderr).contains("tokens/s"), "{}", lossy_utf8(&chat_output.stderr));
     let second = cluster.run(&args).await;
     assert_eq!(second.status.code(), Some(1));
-    assert!(text(&second.stderr).contains("another starling"), "{}", text(&second.stderr));
+    assert!(lossy_utf8(&second.stderr).contains("another starling"), "{}", lossy_utf8(&second.stderr));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_without_the_key_learns_nothing() {
+async fn inspection_with_wrong_cluster_key_is_rejected() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
     let other = cluster.path().join("other.key");
     cluster.run(&["keys", "new", other.to_str().unwrap()]).await;
     let out = cluster.run(&["nodes", "--node", &node.address, "--key-file", other.to_str().unwrap()]).await;
-    assert_eq!(out.status.code(), Some(3), "{}", text(&out.stderr));
+    assert_eq!(out.status.code(), Some(3), "{}", lossy_utf8(&out.stderr));
     assert!(out.stdout.is_empty());
-    assert_eq!(node.chat(&ask(&node.model, "still here", 2)).await.0, 200);
+    assert_eq!(node.chat(&chat_request(&node.model, "still here", 2)).await.0, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_with_a_key_file_answers_key_holders_only() {
+async fn gateway_with_key_file_requires_a_valid_api_key() {
     let cluster = Cluster::new().await;
     let keys = cluster.path().join("api-keys");
     std::fs::write(&keys, "# team a\nsecret-of-team-a\n").unwrap();
     let node = cluster.up("keyed", &["--engine", "simulated", "--api-keys-file", keys.to_str().unwrap()]).await;
-    let post = || client().post(node.url("/v1/chat/completions")).json(&ask("simulated", "hello", 4));
-    let told: Value = {
-        let stranger = post().send().await.unwrap();
-        assert_eq!(stranger.status(), 401);
-        stranger.json().await.unwrap()
+    let post = || client().post(node.url("/v1/chat/completions")).json(&chat_request("simulated", "hello", 4));
+    let body: Value = {
+        let unauthenticated = post().send().await.unwrap();
+        assert_eq!(unauthenticated.status(), 401);
+        unauthenticated.json().await.unwrap()
     };
-    assert!(told["error"]["message"].is_string() && !told.to_string().contains("secret-of-team-a"), "{told}");
+    assert!(body["error"]["message"].is_string() && !body.to_string().contains("secret-of-team-a"), "{body}");
     assert_eq!(post().bearer_auth("secret-of-team-b").send().await.unwrap().status(), 401);
     assert_eq!(post().bearer_auth("secret-of-team-a").send().await.unwrap().status(), 200);
     let url = node.url("");
     let mut chat = cluster.command(&["chat", "-m", "hello", "--max-tokens", "4", "--url", &url]);
     let out = chat.env("STARLING_API_KEY", "secret-of-team-a").output().await.unwrap();
-    assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
+    assert_eq!(out.status.code(), Some(0), "{}", lossy_utf8(&out.stderr));
 }

@@ -14,16 +14,17 @@ use tokio::time::timeout;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
+use crate::support::harness::WAIT_TIMEOUT;
 use crate::support::harness::client;
-use crate::support::harness::until;
+use crate::support::harness::wait_until;
 
 const ALICE: &str = "test-key-of-alice";
 const BOB: &str = "test-key-of-bob";
 /// Limited to 6,000 tokens per minute, with a burst of 1,500.
 const LIMITED: &str = "test-key-with-a-limit";
 
-/// Starts a node with three tenants, whose simulated engine runs `speedup` times faster than real time.
+/// Starts a node with three tenants, whose simulated engine runs `speedup` times faster than real
+/// time.
 async fn start(cluster: &Cluster, speedup: u32, args: &[&str]) -> Node {
     let keys = cluster.path().join("api-keys");
     let lines = format!("{ALICE} tenant=alice\n{BOB} tenant=bob\n{LIMITED} tenant=limited budget=6000\n");
@@ -43,7 +44,7 @@ async fn send(node: &Node, key: &str, body: &Value) -> reqwest::Response {
 }
 
 async fn complete(node: &Node, key: &str, body: &Value) -> Value {
-    let response = timeout(PATIENCE, send(node, key, body)).await.expect("the request stalled");
+    let response = timeout(WAIT_TIMEOUT, send(node, key, body)).await.expect("the request stalled");
     assert_eq!(response.status(), 200, "{:?}", response.text().await);
     response.json().await.unwrap()
 }
@@ -76,7 +77,7 @@ async fn unread_streams_do_not_hold_a_worker() {
     let unread = join_all((0..3).map(|_| send(&node, ALICE, &body))).await;
     assert!(unread.iter().filter(|response| response.status() == 200).count() >= 2, "{unread:?}");
     let served = async || send(&node, BOB, &completion("x", 4)).await.status() == 200;
-    until("another tenant is served", 3 * PATIENCE, served).await;
+    wait_until("another tenant is served", 3 * WAIT_TIMEOUT, served).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,7 +129,7 @@ async fn removed_api_key_stops_working() {
     let body = completion("x", 4);
     complete(&node, ALICE, &body).await;
     std::fs::write(cluster.path().join("api-keys"), format!("{BOB} tenant=bob\n")).unwrap();
-    until("the removed key is rejected", PATIENCE, async || send(&node, ALICE, &body).await.status() == 401).await;
+    wait_until("the removed key is rejected", WAIT_TIMEOUT, async || send(&node, ALICE, &body).await.status() == 401).await;
     complete(&node, BOB, &body).await;
 }
 
@@ -152,7 +153,7 @@ async fn long_generations_of_one_tenant_leave_a_slot_for_another() {
     let long = completion("a", 30_000);
     let other_tenant = async {
         let saturated = async || node.metric("starling_router_decisions_total", "queued").await >= 10.0;
-        until("requests queue", PATIENCE, saturated).await;
+        wait_until("requests queue", WAIT_TIMEOUT, saturated).await;
         complete(&node, BOB, &completion("x", 4)).await;
     };
     tokio::select! {

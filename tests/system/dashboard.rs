@@ -1,4 +1,4 @@
-//! What a person sees: the page in a real browser, and `starling requests`.
+//! Tests the dashboard in a headless browser, and `starling requests`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -10,21 +10,21 @@ use tokio::process::Command;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
 use crate::support::harness::client;
-use crate::support::harness::until;
+use crate::support::harness::wait_until;
 
-fn browser() -> &'static str {
+fn find_browser() -> &'static str {
     let path = std::env::var_os("PATH").unwrap_or_default();
     ["chromium-headless-shell", "chromium", "google-chrome"]
         .into_iter()
-        .find(|name| std::env::split_paths(&path).any(|folder| folder.join(name).exists()))
+        .find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).exists()))
         .expect("this test needs Chromium; see docs/testing.md")
 }
 
-/// The page after its script has run for some (virtual) seconds, as text. `None` when it took too long.
-async fn dom(browser: &str, profile: &Path, url: &str) -> Option<String> {
+/// Returns the DOM after 4 s of virtual time, or `None` on timeout.
+async fn dump_dom(browser: &str, profile: &Path, url: &str) -> Option<String> {
     let mut command = Command::new(browser);
     command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-proxy-server"]);
     command.args(["--virtual-time-budget=4000", "--dump-dom"]);
@@ -34,55 +34,53 @@ async fn dom(browser: &str, profile: &Path, url: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&out.stdout).into_owned())
 }
 
-/// The page once it is in a state.
-async fn page_in(browser: &str, profile: &Path, url: &str, state: &str) -> String {
-    let begun = Instant::now();
+async fn wait_for_page_state(browser: &str, profile: &Path, url: &str, state: &str) -> String {
+    let started = Instant::now();
     loop {
-        let page = dom(browser, profile, url).await.unwrap_or_default();
+        let page = dump_dom(browser, profile, url).await.unwrap_or_default();
         if page.contains(&format!("data-state=\"{state}\"")) {
             return page;
         }
-        assert!(begun.elapsed() < PATIENCE, "the page is never {state}: {page}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "page did not reach state {state}: {page}");
     }
 }
 
-/// The newest request's row, as the verb prints it.
-async fn newest(cluster: &Cluster, node: &Node) -> Value {
-    cluster.rows("requests", node).await["requests"][0].clone()
+async fn latest_request(cluster: &Cluster, node: &Node) -> Value {
+    cluster.inspect("requests", node).await["requests"][0].clone()
 }
 
-/// The newest request, once it is known what came of it.
-async fn ended(cluster: &Cluster, node: &Node) -> String {
-    until("it is known what came of the request", PATIENCE, || async {
-        newest(cluster, node).await["outcome"]["answer_tokens"] == 4
+/// Waits until the latest request has an outcome and returns its ID.
+async fn wait_for_request_outcome(cluster: &Cluster, node: &Node) -> String {
+    wait_until("the request outcome is recorded", WAIT_TIMEOUT, || async {
+        latest_request(cluster, node).await["outcome"]["answer_tokens"] == 4
     })
     .await;
-    newest(cluster, node).await["request"].as_str().unwrap().to_owned()
+    latest_request(cluster, node).await["request"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn console_and_verb_show_the_newest_requests_from_any_node() {
+async fn dashboard_and_cli_list_recent_requests_from_any_node() {
     let cluster = Cluster::new().await;
     let first = cluster.up("one", &["--engine", "simulated"]).await;
     let second = cluster.join("two", &[&first.address], &["--engine", "simulated", "--role", "worker"]).await;
-    assert_eq!(first.chat(&ask(&first.model, "where does it go", 4)).await.0, 200);
-    let request = ended(&cluster, &first).await;
-    assert_eq!(ended(&cluster, &second).await, request);
-    assert_eq!(newest(&cluster, &second).await["router"], "one");
-    let shown = client().get(first.url("/ui/data/requests")).send().await.unwrap().json::<Value>().await.unwrap();
-    assert_eq!(shown["requests"][0]["request"], request.as_str());
+    assert_eq!(first.chat(&chat_request(&first.model, "where does it go", 4)).await.0, 200);
+    let request = wait_for_request_outcome(&cluster, &first).await;
+    assert_eq!(wait_for_request_outcome(&cluster, &second).await, request);
+    assert_eq!(latest_request(&cluster, &second).await["router"], "one");
+    let listing = client().get(first.url("/ui/data/requests")).send().await.unwrap().json::<Value>().await.unwrap();
+    assert_eq!(listing["requests"][0]["request"], request.as_str());
     let nodes = client().get(first.url("/ui/data/nodes")).send().await.unwrap().json::<Value>().await.unwrap();
     assert_eq!(nodes.as_array().map(Vec::len), Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn console_in_a_browser_shows_nodes_workers_and_why() {
-    let browser = browser();
+async fn dashboard_renders_nodes_workers_and_routing_decisions() {
+    let browser = find_browser();
     let cluster = Cluster::new().await;
     let node = cluster.up("looked-at", &["--engine", "simulated", "--label", "zone=<b>north</b>"]).await;
-    assert_eq!(node.chat(&ask(&node.model, "look at me", 4)).await.0, 200);
-    let id = ended(&cluster, &node).await;
-    let page = page_in(browser, &cluster.path().join("browser"), &node.url(&format!("/ui#why/{id}")), "shown").await;
+    assert_eq!(node.chat(&chat_request(&node.model, "look at me", 4)).await.0, 200);
+    let id = wait_for_request_outcome(&cluster, &node).await;
+    let page = wait_for_page_state(browser, &cluster.path().join("browser"), &node.url(&format!("/ui#why/{id}")), "shown").await;
     for text in [
         "1 node; 2 workers take requests",
         "looked-at/0",
@@ -94,22 +92,22 @@ async fn console_in_a_browser_shows_nodes_workers_and_why() {
     ] {
         assert!(page.contains(text), "no {text:?} in {page}");
     }
-    // What the cluster says is text there, never markup.
+    // Cluster data must be HTML-escaped.
     assert!(page.contains("zone=&lt;b&gt;north&lt;/b&gt;") && !page.contains("<b>north"), "{page}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn console_in_a_browser_asks_for_a_key_where_keys_are_set() {
-    let browser = browser();
+async fn dashboard_requires_login_when_api_keys_are_set() {
+    let browser = find_browser();
     let cluster = Cluster::new().await;
     let keys = cluster.path().join("api-keys");
     std::fs::write(&keys, "secret-of-team-a\nsecret-that-sees scopes=view\n").unwrap();
     let node = cluster.up("keyed", &["--engine", "simulated", "--api-keys-file", keys.to_str().unwrap()]).await;
-    let page = page_in(browser, &cluster.path().join("browser"), &node.url("/ui"), "fault").await;
+    let page = wait_for_page_state(browser, &cluster.path().join("browser"), &node.url("/ui"), "fault").await;
     assert!(page.contains("a valid API key is needed") && page.contains("<form id=\"login\">"), "{page}");
     assert!(!page.contains("keyed/0"), "{page}");
     for (key, status) in [("secret-of-team-a", 403), ("secret-that-sees", 200)] {
-        let told = client().get(node.url("/ui/data/nodes")).bearer_auth(key).send().await.unwrap();
-        assert_eq!(told.status(), status);
+        let response = client().get(node.url("/ui/data/nodes")).bearer_auth(key).send().await.unwrap();
+        assert_eq!(response.status(), status);
     }
 }

@@ -1,4 +1,4 @@
-//! The worker of running answers is killed: they go on elsewhere, and nobody can tell from what they say.
+//! Failover: streams of a killed worker continue on another worker with identical output.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -11,68 +11,66 @@ use serde_json::Value;
 use serde_json::json;
 
 use crate::support::harness::Cluster;
-use crate::support::harness::Events;
+use crate::support::harness::SseStream;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
-use crate::support::harness::ask_long;
-use crate::support::harness::model;
-use crate::support::harness::until;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
+use crate::support::harness::fixed_length_request;
+use crate::support::harness::model_path;
+use crate::support::harness::wait_until;
 
-/// One answer of a request.
 #[derive(Debug, Default, Clone, PartialEq)]
-struct Answer {
+struct ChoiceOutput {
     text: String,
-    /// The tokens as log-probabilities name them; empty when none were asked for.
+    /// Token bytes from the logprobs; empty unless logprobs were requested.
     tokens: Vec<String>,
     finish: Option<String>,
 }
 
-/// A request's answers, and when something of them came.
+/// A streamed response with the arrival time of each text chunk.
 #[derive(Debug, Default)]
-struct Heard {
-    answers: Vec<Answer>,
-    pieces: Vec<Instant>,
+struct RecordedStream {
+    choices: Vec<ChoiceOutput>,
+    chunk_times: Vec<Instant>,
     usage: Value,
     error: Option<Value>,
 }
 
-impl Heard {
-    /// Reads to the end; counts every piece.
-    async fn all(mut events: Events, pieces: Arc<AtomicUsize>) -> Self {
-        let mut heard = Self::default();
+impl RecordedStream {
+    /// Reads the whole stream, publishing progress in `chunk_count`.
+    async fn record(mut events: SseStream, chunk_count: Arc<AtomicUsize>) -> Self {
+        let mut recording = Self::default();
         while let Some(data) = events.next().await {
             let Ok(event) = serde_json::from_str::<Value>(&data) else { continue };
-            heard.error = heard.error.or_else(|| event.get("error").cloned());
+            recording.error = recording.error.or_else(|| event.get("error").cloned());
             if event["usage"].is_object() {
-                heard.usage = event["usage"]["completion_tokens"].clone();
+                recording.usage = event["usage"]["completion_tokens"].clone();
             }
             for choice in event["choices"].as_array().into_iter().flatten() {
                 let index = choice["index"].as_u64().unwrap() as usize;
-                heard.answers.resize_with(heard.answers.len().max(index + 1), Answer::default);
-                let answer = &mut heard.answers[index];
-                answer.text += choice["delta"]["content"].as_str().unwrap_or_default();
+                recording.choices.resize_with(recording.choices.len().max(index + 1), ChoiceOutput::default);
+                let output = &mut recording.choices[index];
+                output.text += choice["delta"]["content"].as_str().unwrap_or_default();
                 let tokens = choice["logprobs"]["content"].as_array().into_iter().flatten();
-                answer.tokens.extend(tokens.map(|token| token["bytes"].to_string()));
-                answer.finish = choice["finish_reason"].as_str().map(str::to_owned).or(answer.finish.take());
+                output.tokens.extend(tokens.map(|token| token["bytes"].to_string()));
+                output.finish = choice["finish_reason"].as_str().map(str::to_owned).or(output.finish.take());
                 if !choice["delta"]["content"].as_str().unwrap_or_default().is_empty() {
-                    heard.pieces.push(Instant::now());
-                    pieces.fetch_add(1, Ordering::Relaxed);
+                    recording.chunk_times.push(Instant::now());
+                    chunk_count.fetch_add(1, Ordering::Relaxed);
                 }
             }
         }
-        heard
+        recording
     }
 
-    /// Longest silence that began or ended after `since`.
-    fn stall(&self, since: Instant) -> Duration {
-        let gaps = self.pieces.windows(2).filter(|pair| pair[1] > since);
+    /// Returns the longest gap between chunks that ended after `since`.
+    fn max_gap_after(&self, since: Instant) -> Duration {
+        let gaps = self.chunk_times.windows(2).filter(|pair| pair[1] > since);
         gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
-    /// The usual time between two pieces before `until`.
-    fn pace(&self, until: Instant) -> Duration {
-        let before = self.pieces.windows(2).filter(|pair| pair[1] < until);
+    fn median_gap_before(&self, cutoff: Instant) -> Duration {
+        let before = self.chunk_times.windows(2).filter(|pair| pair[1] < cutoff);
         median(before.map(|pair| pair[1] - pair[0]).collect())
     }
 }
@@ -82,128 +80,129 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-/// Asks all at once, and kills `doomed` when each has given `spoken` pieces, if there is one.
-#[expect(clippy::disallowed_methods, reason = "answers are read while the test goes on; it awaits them all at its end")]
-async fn hear(gateway: &Node, bodies: &[Value], doomed: Option<(&mut Node, usize)>) -> (Vec<Heard>, Instant) {
-    let mut following = Vec::new();
+/// Streams all requests concurrently and kills `victim`, if any, once each has produced the given
+/// number of chunks. Returns the recordings and the time of the kill.
+#[expect(clippy::disallowed_methods, reason = "all reader tasks are joined before returning")]
+async fn run_streams(gateway: &Node, bodies: &[Value], victim: Option<(&mut Node, usize)>) -> (Vec<RecordedStream>, Instant) {
+    let mut readers = Vec::new();
     for body in bodies {
-        let (events, pieces) = (gateway.stream(body).await, Arc::new(AtomicUsize::new(0)));
-        following.push((pieces.clone(), tokio::spawn(Heard::all(events, pieces))));
+        let (events, chunk_count) = (gateway.stream(body).await, Arc::new(AtomicUsize::new(0)));
+        readers.push((chunk_count.clone(), tokio::spawn(RecordedStream::record(events, chunk_count))));
     }
-    let mut killed = Instant::now();
-    if let Some((doomed, spoken)) = doomed {
-        let all = async || following.iter().all(|(pieces, _)| pieces.load(Ordering::Relaxed) >= spoken);
-        until("every answer has begun", 3 * PATIENCE, all).await;
-        let running = doomed.metric("starling_worker_sequences_running", "").await;
-        let wanted: u64 = bodies.iter().map(|body| body["n"].as_u64().unwrap_or(1)).sum();
-        assert_eq!(running, wanted as f64, "all answers come from the worker that is killed");
-        killed = Instant::now();
-        doomed.child.kill().await.unwrap();
+    let mut killed_at = Instant::now();
+    if let Some((victim, min_chunks)) = victim {
+        let all_streaming = async || readers.iter().all(|(chunk_count, _)| chunk_count.load(Ordering::Relaxed) >= min_chunks);
+        wait_until("every stream has started", 3 * WAIT_TIMEOUT, all_streaming).await;
+        let running = victim.metric("starling_worker_sequences_running", "").await;
+        let expected: u64 = bodies.iter().map(|body| body["n"].as_u64().unwrap_or(1)).sum();
+        assert_eq!(running, expected as f64, "all sequences should run on the worker to be killed");
+        killed_at = Instant::now();
+        victim.child.kill().await.unwrap();
     }
-    let heard = join_all(following.into_iter().map(async |(_, task)| task.await.unwrap())).await;
-    (heard, killed)
+    let recording = join_all(readers.into_iter().map(async |(_, task)| task.await.unwrap())).await;
+    (recording, killed_at)
 }
 
-fn same(broken: &[Heard], calm: &[Heard]) {
-    for (at, (broken, calm)) in broken.iter().zip(calm).enumerate() {
-        assert!(broken.error.is_none() && calm.error.is_none(), "request {at}: {broken:?}");
-        assert_eq!(broken.answers, calm.answers, "request {at}");
-        assert_eq!(broken.usage, calm.usage, "request {at}");
-        assert!(broken.answers.iter().all(|answer| answer.finish.is_some()), "request {at}: {broken:?}");
+fn assert_same_outputs(interrupted: &[RecordedStream], baseline: &[RecordedStream]) {
+    for (index, (interrupted, baseline)) in interrupted.iter().zip(baseline).enumerate() {
+        assert!(interrupted.error.is_none() && baseline.error.is_none(), "request {index}: {interrupted:?}");
+        assert_eq!(interrupted.choices, baseline.choices, "request {index}");
+        assert_eq!(interrupted.usage, baseline.usage, "request {index}");
+        assert!(interrupted.choices.iter().all(|output| output.finish.is_some()), "request {index}: {interrupted:?}");
     }
 }
 
-/// Gives the first worker of a node a role, and waits until routers know.
-async fn give_role(cluster: &Cluster, name: &str, role: &str, by: &Node) {
-    let (worker, key) = (format!("{name}/0"), cluster.key());
-    let at = ["--node", &by.address, "--key-file", key.to_str().unwrap()];
-    let told = cluster.run(&[&["role", &worker, role], &at[..]].concat()).await;
-    assert!(told.status.success(), "{}", String::from_utf8_lossy(&told.stderr));
-    let known = async || {
-        let rows = cluster.rows("instances", by).await;
+/// Sets the role of a node's first worker and waits until `observer` sees it.
+async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &Node) {
+    let (worker, key) = (format!("{name}/0"), cluster.key_path());
+    let node_args = ["--node", &observer.address, "--key-file", key.to_str().unwrap()];
+    let output = cluster.run(&[&["role", &worker, role], &node_args[..]].concat()).await;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let role_visible = async || {
+        let rows = cluster.inspect("instances", observer).await;
         let mut rows = rows.as_array().into_iter().flatten();
         rows.any(|row| row["node"] == name && row["kind"] == "worker" && row["labels"]["role"] == role)
     };
-    until("the role is known", PATIENCE, known).await;
+    wait_until("the role change propagates", WAIT_TIMEOUT, role_visible).await;
 }
 
-/// Requests whose sampling has a memory: what was said, how often, how much of it, where the draws stand.
-fn with_memories(model: &str) -> Vec<Value> {
-    let with = |mut body: Value, more: Value| {
-        body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+/// Requests that depend on sampler state: penalties, `min_tokens` and the RNG position.
+fn stateful_sampling_requests(model: &str) -> Vec<Value> {
+    let merge = |mut body: Value, extra: Value| {
+        body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         body["stream_options"] = json!({"include_usage": true});
         body
     };
-    let drawn = json!({"temperature": 0.9, "top_p": 0.95, "seed": 7, "n": 3});
-    let counted = json!({"presence_penalty": 0.7, "frequency_penalty": 0.5});
-    let letters = json!({"temperature": 1.0, "seed": 3, "repetition_penalty": 1.1});
+    let sampling = json!({"temperature": 0.9, "top_p": 0.95, "seed": 7, "n": 3});
+    let penalties = json!({"presence_penalty": 0.7, "frequency_penalty": 0.5});
+    let repetition = json!({"temperature": 1.0, "seed": 3, "repetition_penalty": 1.1});
     vec![
-        with(with(ask_long(model, "Describe the sea.", 50), drawn), counted),
-        with(ask(model, "Answer with yes.", 60), json!({"min_tokens": 40})),
-        with(ask_long(model, "Write this again and again: ありがとう 😀🎉 Привет, мир", 60), letters),
-        with(ask_long(model, "Name ten animals.", 50), json!({"logprobs": true, "frequency_penalty": 1.0})),
+        merge(merge(fixed_length_request(model, "Describe the sea.", 50), sampling), penalties),
+        merge(chat_request(model, "Answer with yes.", 60), json!({"min_tokens": 40})),
+        merge(fixed_length_request(model, "Write this again and again: ありがとう 😀🎉 Привет, мир", 60), repetition),
+        merge(fixed_length_request(model, "Name ten animals.", 50), json!({"logprobs": true, "frequency_penalty": 1.0})),
     ]
 }
 
-/// Words in the second half of a text that stand nowhere before: an answer that stops there stops late.
-fn late_words(text: &str) -> String {
-    let starts = text.char_indices().map(|(at, _)| at).skip(text.chars().count() / 2);
-    let mut words = starts.map(|at| (at, text[at..].chars().take(14).collect::<String>()));
-    words.find(|(at, words)| text.find(words) == Some(*at)).expect("a story says something new").1
+/// Returns a substring that first occurs in the second half of `text`.
+fn late_stop_string(text: &str) -> String {
+    let starts = text.char_indices().map(|(index, _)| index).skip(text.chars().count() / 2);
+    let mut candidates = starts.map(|index| (index, text[index..].chars().take(14).collect::<String>()));
+    candidates.find(|(index, candidate)| text.find(candidate) == Some(*index)).expect("the second half should contain a new substring").1
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_workers_answers_equal_undisturbed_ones_greedy_and_with_every_memory_of_sampling() {
+async fn failover_preserves_output_with_greedy_and_stateful_sampling() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let path = model();
-    let real = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--threads", "1", "--kv-cache-memory-mib", "128"];
-    let args = [&real[..], &["--http", "127.0.0.1:0"]].concat();
-    // Workers for prompts take whole requests only when nobody else is left: only the first answers now.
-    let idle = [&args[..], &["--worker-role", "prefill"]].concat();
+    let path = model_path();
+    let engine_args = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--threads", "1", "--kv-cache-memory-mib", "128"];
+    let args = [&engine_args[..], &["--http", "127.0.0.1:0"]].concat();
+    // Prefill workers decode only as a last resort, so all requests start on w1.
+    let standby_args = [&args[..], &["--worker-role", "prefill"]].concat();
     let mut w1 = cluster.join("w1", &[&gateway.address], &args).await;
-    let mut w2 = cluster.join("w2", &[&gateway.address], &idle).await;
-    let _w3 = cluster.join("w3", &[&gateway.address], &idle).await;
+    let mut w2 = cluster.join("w2", &[&gateway.address], &standby_args).await;
+    let _w3 = cluster.join("w3", &[&gateway.address], &standby_args).await;
     let model = w1.model.clone();
     for name in ["w1", "w2", "w3"] {
-        until("the worker serves", PATIENCE, async || cluster.serving_workers(name, &gateway).await == 1).await;
+        wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(name, &gateway).await == 1).await;
     }
 
-    let stories: Vec<Value> = (0..8).map(|n| ask_long(&model, &format!("{n}: tell me a long story"), 80)).collect();
-    let (broken, killed) = hear(&gateway, &stories, Some((&mut w1, 6))).await;
-    let calm = hear(&gateway, &stories, None).await.0;
-    same(&broken, &calm);
-    report(&gateway, &model, &broken, killed).await;
+    let stories: Vec<Value> = (0..8).map(|n| fixed_length_request(&model, &format!("{n}: tell me a long story"), 80)).collect();
+    let (interrupted, killed_at) = run_streams(&gateway, &stories, Some((&mut w1, 6))).await;
+    let baseline = run_streams(&gateway, &stories, None).await.0;
+    assert_same_outputs(&interrupted, &baseline);
+    report_stalls(&gateway, &model, &interrupted, killed_at).await;
 
-    give_role(&cluster, "w2", "both", &gateway).await;
-    let mut bodies = with_memories(&model);
-    let stop = late_words(&calm[0].answers[0].text);
+    set_worker_role(&cluster, "w2", "both", &gateway).await;
+    let mut bodies = stateful_sampling_requests(&model);
+    let stop = late_stop_string(&baseline[0].choices[0].text);
     let mut stopped = stories[0].clone();
     stopped["stop"] = json!([stop, "never said by anyone"]);
     bodies.push(stopped);
-    let calm = hear(&gateway, &bodies, None).await.0;
-    assert_eq!(calm[4].answers[0].finish.as_deref(), Some("stop"), "{calm:?}");
-    let (broken, _) = hear(&gateway, &bodies, Some((&mut w2, 10))).await;
-    same(&broken, &calm);
-    assert!(broken[2].answers[0].text.chars().any(|letter| letter.len_utf8() > 2), "{:?}", broken[2].answers[0].text);
+    let baseline = run_streams(&gateway, &bodies, None).await.0;
+    assert_eq!(baseline[4].choices[0].finish.as_deref(), Some("stop"), "{baseline:?}");
+    let (interrupted, _) = run_streams(&gateway, &bodies, Some((&mut w2, 10))).await;
+    assert_same_outputs(&interrupted, &baseline);
+    assert!(interrupted[2].choices[0].text.chars().any(|character| character.len_utf8() > 2), "{:?}", interrupted[2].choices[0].text);
 }
 
-/// Prints how long the answers were silent, beside what computing their prompts and words anew takes.
-async fn report(gateway: &Node, model: &str, broken: &[Heard], killed: Instant) {
-    let stalls: Vec<Duration> = broken.iter().map(|heard| heard.stall(killed)).collect();
-    let added = broken.iter().map(|heard| heard.stall(killed).saturating_sub(heard.pace(killed))).collect();
-    let said = broken.iter().map(|heard| heard.pieces.iter().filter(|at| **at < killed).count()).max().unwrap_or(0);
-    let filler = "word ".repeat(said);
+/// Prints the failover stall next to the prefill time of comparable prompts.
+async fn report_stalls(gateway: &Node, model: &str, interrupted: &[RecordedStream], killed_at: Instant) {
+    let stalls: Vec<Duration> = interrupted.iter().map(|recording| recording.max_gap_after(killed_at)).collect();
+    let added = interrupted.iter().map(|recording| recording.max_gap_after(killed_at).saturating_sub(recording.median_gap_before(killed_at))).collect();
+    let chunks_before_kill = interrupted.iter().map(|recording| recording.chunk_times.iter().filter(|time| **time < killed_at).count()).max().unwrap_or(0);
+    let filler = "word ".repeat(chunks_before_kill);
     let prefills = join_all((0..8).map(async |n| {
-        let mut events = gateway.stream(&ask_long(model, &format!("{n} {n} another: {filler}"), 2)).await;
-        let begun = Instant::now();
+        let mut events = gateway.stream(&fixed_length_request(model, &format!("{n} {n} another: {filler}"), 2)).await;
+        let started = Instant::now();
         events.first_text().await;
-        begun.elapsed()
+        started.elapsed()
     }));
     let prefill = median(prefills.await);
     let (added, longest) = (median(added), stalls.iter().max().copied().unwrap_or_default());
     eprintln!(
-        "after the kill: added stall p50 {added:?}, longest silence {longest:?}; prefill of 8 such at once p50 {prefill:?}"
+        "after the kill: added stall p50 {added:?}, longest stall {longest:?}; p50 of 8 concurrent prefills {prefill:?}"
     );
-    assert!(longest < Duration::from_secs(60), "silent for {longest:?}");
+    assert!(longest < Duration::from_secs(60), "stream stalled for {longest:?}");
 }

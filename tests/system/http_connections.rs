@@ -1,4 +1,4 @@
-//! The gateway's edge over real sockets: clients that leave or half close, slow readers, workers that fail or restart.
+//! Gateway tests over real sockets: disconnects, half-closes, slow readers and worker failures.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -14,30 +14,29 @@ use starling::Mesh;
 use starling::worker::Backend;
 use starling::worker::Batch;
 use starling::worker::BlockSlot;
-use starling::worker::Computed;
+use starling::worker::ForwardOutput;
 use starling::worker::EngineError;
 use starling::worker::NodeOptions;
-use starling::worker::Row;
+use starling::worker::LogitsRow;
 use starling::worker::TextModel;
-use starling::worker::WorkerRole;
-use starling_protocol::disagg::Role;
+use starling::worker::WorkerConfig;
+use starling_protocol::disagg::WorkerRole;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
-use crate::support::harness::ask_long;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
+use crate::support::harness::fixed_length_request;
 use crate::support::harness::client;
-use crate::support::harness::until;
-use crate::support::network::measurements::target;
-use crate::support::network::measurements::lasting;
-use crate::support::network::measurements::seconds;
+use crate::support::harness::wait_until;
+use crate::support::network::measurements::check_target;
+use crate::support::network::measurements::fault_duration;
+use crate::support::network::measurements::check_duration;
 
-/// A chat as it goes over the wire.
-fn request(body: &Value) -> String {
+fn raw_http_request(body: &Value) -> String {
     let body = body.to_string();
     let length = body.len();
     format!(
@@ -54,8 +53,7 @@ async fn connect(node: &Node) -> TcpStream {
     TcpStream::connect(&node.http).await.unwrap()
 }
 
-/// Waits until nothing is in flight.
-async fn idle(node: &Node, after: &str) {
+async fn wait_until_idle(node: &Node, after: &str) {
     for name in [
         "starling_worker_sequences_running",
         "starling_worker_sequences_waiting",
@@ -64,72 +62,72 @@ async fn idle(node: &Node, after: &str) {
         "starling_router_reservations",
     ] {
         let zero = async || node.metric(name, "").await == 0.0;
-        until(&format!("{name} is 0 after {after}"), Duration::from_secs(5), zero).await;
+        wait_until(&format!("{name} is 0 after {after}"), Duration::from_secs(5), zero).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cnt_05_over_sockets_a_client_that_leaves_cancels_in_every_window() {
+async fn client_disconnect_cancels_request_in_every_phase() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--workers", "1", "--max-num-seqs", "1"]).await;
-    let long = streamed(ask_long(&node.model, "a long story", 1500));
-    let running = async |count: f64| {
-        let as_many = async || node.metric("starling_worker_sequences_running", "").await == count;
-        until("it runs", PATIENCE, as_many).await;
+    let long = streamed(fixed_length_request(&node.model, "a long story", 1500));
+    let wait_for_running = async |count: f64| {
+        let count_matches = async || node.metric("starling_worker_sequences_running", "").await == count;
+        wait_until("the request is running", WAIT_TIMEOUT, count_matches).await;
     };
 
-    let whole = request(&long);
+    let raw_request = raw_http_request(&long);
     let mut socket = connect(&node).await;
-    socket.write_all(&whole.as_bytes()[..whole.len() - 20]).await.unwrap();
+    socket.write_all(&raw_request.as_bytes()[..raw_request.len() - 20]).await.unwrap();
     drop(socket);
-    idle(&node, "a client left in its body").await;
+    wait_until_idle(&node, "a disconnect during upload").await;
 
-    // The only place is taken, so the second one waits for its first token.
-    let mut holder = connect(&node).await;
-    holder.write_all(whole.as_bytes()).await.unwrap();
-    running(1.0).await;
-    for body in [streamed(ask(&node.model, "in the queue", 4)), ask(&node.model, "in the queue, unary", 4)] {
+    // Occupy the only slot so that later requests wait.
+    let mut slot_occupant = connect(&node).await;
+    slot_occupant.write_all(raw_request.as_bytes()).await.unwrap();
+    wait_for_running(1.0).await;
+    for body in [streamed(chat_request(&node.model, "in the queue", 4)), chat_request(&node.model, "in the queue, unary", 4)] {
         let mut socket = connect(&node).await;
-        socket.write_all(request(&body).as_bytes()).await.unwrap();
+        socket.write_all(raw_http_request(&body).as_bytes()).await.unwrap();
         let waiting = async |count: f64| node.metric("starling_worker_sequences_waiting", "").await == count;
-        until("it waits", PATIENCE, async || waiting(1.0).await).await;
+        wait_until("the request is waiting", WAIT_TIMEOUT, async || waiting(1.0).await).await;
         drop(socket);
-        until("it no longer waits", Duration::from_secs(5), async || waiting(0.0).await).await;
+        wait_until("the waiting request is canceled", Duration::from_secs(5), async || waiting(0.0).await).await;
     }
     let mut buffer = [0; 64];
-    holder.read_exact(&mut buffer).await.unwrap();
-    drop(holder);
-    idle(&node, "a client left in its stream").await;
+    slot_occupant.read_exact(&mut buffer).await.unwrap();
+    drop(slot_occupant);
+    wait_until_idle(&node, "a disconnect mid-stream").await;
 
     let mut socket = connect(&node).await;
-    socket.write_all(request(&ask_long(&node.model, "unary", 1500)).as_bytes()).await.unwrap();
-    running(1.0).await;
+    socket.write_all(raw_http_request(&fixed_length_request(&node.model, "unary", 1500)).as_bytes()).await.unwrap();
+    wait_for_running(1.0).await;
     drop(socket);
-    idle(&node, "a client left its unary request").await;
+    wait_until_idle(&node, "a disconnect during a unary request").await;
 
-    // A client that only closes its sending side looks the same on the wire until something is written to it, and counts
-    // as gone too; a unary request would otherwise compute for nobody to its end.
-    for body in [streamed(ask_long(&node.model, "half", 1500)), ask_long(&node.model, "half, unary", 1500)] {
+    // A half-close is indistinguishable from a disconnect until the server writes, so it also
+    // cancels. Otherwise an abandoned unary request would run to completion.
+    for body in [streamed(fixed_length_request(&node.model, "half", 1500)), fixed_length_request(&node.model, "half, unary", 1500)] {
         let mut socket = connect(&node).await;
-        socket.write_all(request(&body).as_bytes()).await.unwrap();
-        running(1.0).await;
+        socket.write_all(raw_http_request(&body).as_bytes()).await.unwrap();
+        wait_for_running(1.0).await;
         socket.shutdown().await.unwrap();
-        let mut answer = Vec::new();
-        let closed = socket.read_to_end(&mut answer);
+        let mut response = Vec::new();
+        let closed = socket.read_to_end(&mut response);
         let closed = tokio::time::timeout(Duration::from_secs(5), closed).await;
         assert!(closed.is_ok(), "a half-closed connection is not left open");
     }
-    idle(&node, "half-closed clients").await;
+    wait_until_idle(&node, "half-closed clients").await;
     assert!(node.metric("starling_gateway_cancelled_total", "").await >= 4.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lif_08_over_sockets_health_is_quick_beside_many_slow_readers() {
+async fn health_check_stays_fast_with_many_slow_readers() {
     let cluster = Cluster::new().await;
     let args = ["--workers", "2", "--max-num-seqs", "512", "--max-num-waiting-seqs", "1024"];
     let node = cluster.up("one", &args).await;
-    let count = lasting(300, 1500).as_secs() as usize;
-    let body = request(&streamed(ask_long(&node.model, "slowly", 2000)));
+    let count = fault_duration(300, 1500).as_secs() as usize;
+    let body = raw_http_request(&streamed(fixed_length_request(&node.model, "slowly", 2000)));
     let mut readers = Vec::new();
     for _ in 0..count {
         let mut socket = connect(&node).await;
@@ -137,47 +135,47 @@ async fn lif_08_over_sockets_health_is_quick_beside_many_slow_readers() {
         readers.push(socket);
     }
     let in_flight = async || node.metric("starling_gateway_requests_in_flight", "").await >= count as f64;
-    until("all are in flight", PATIENCE, in_flight).await;
+    wait_until("all requests are in flight", WAIT_TIMEOUT, in_flight).await;
     let health = client();
-    let mut times = Vec::new();
-    let begun = Instant::now();
+    let mut latencies_ms = Vec::new();
+    let started = Instant::now();
     let mut buffer = [0; 16];
-    while begun.elapsed() < Duration::from_secs(4) {
-        // Each reads a few bytes now and then, and never keeps up.
+    while started.elapsed() < Duration::from_secs(4) {
+        // Read too slowly to keep up with the streams.
         for socket in readers.iter_mut().step_by(10) {
             if let Err(error) = socket.try_read(&mut buffer) {
                 assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock, "a slow reader was cut off");
             }
         }
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let status = health.get(node.url("/health")).send().await.unwrap().status();
         assert_eq!(status, 200);
-        times.push(asked.elapsed().as_secs_f64() * 1000.0);
+        latencies_ms.push(sent_at.elapsed().as_secs_f64() * 1000.0);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    times.sort_by(f64::total_cmp);
-    // The slowest of a hundred is the scheduler's on a busy machine; the target is for the run in full.
-    target(&format!("/health beside {count} slow readers, median, ms"), times[times.len() / 2], 100.0);
-    let slowest = Duration::from_secs_f64(times[times.len() - 1] / 1e3);
-    seconds(&format!("/health beside {count} slow readers, slowest"), slowest, 1.0);
+    latencies_ms.sort_by(f64::total_cmp);
+    // The maximum is dominated by OS scheduling on a busy machine, so its target is looser.
+    check_target(&format!("median /health latency with {count} slow readers, ms"), latencies_ms[latencies_ms.len() / 2], 100.0);
+    let slowest = Duration::from_secs_f64(latencies_ms[latencies_ms.len() - 1] / 1e3);
+    check_duration(&format!("max /health latency with {count} slow readers"), slowest, 1.0);
     drop(readers);
-    idle(&node, "all slow readers left").await;
+    wait_until_idle(&node, "all slow readers disconnected").await;
 }
 
-/// Says `a` until its step number `fails_at`, then fails; the engine is made anew after that.
-struct Fragile {
+/// Emits `a` at every step and fails at step `fails_at`, which restarts the engine.
+struct FailingBackend {
     steps: Arc<AtomicU32>,
     fails_at: Arc<AtomicU32>,
 }
 
-impl Backend for Fragile {
-    fn forward(&mut self, batch: &Batch<'_>) -> Result<Computed<'_>, EngineError> {
+impl Backend for FailingBackend {
+    fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
         if self.steps.fetch_add(1, SeqCst) == self.fails_at.load(SeqCst) {
             return Err(EngineError::Step("the device is lost".to_owned()));
         }
-        let asked = batch.items.iter().filter(|item| item.wants_logits);
-        let rows = asked.map(|_| Row::Token(TextModel::token(b'a'))).collect();
-        Ok(Computed { rows, takes: Duration::from_millis(2) })
+        let sampled_items = batch.items.iter().filter(|item| item.needs_logits);
+        let rows = sampled_items.map(|_| LogitsRow::Token(TextModel::token(b'a'))).collect();
+        Ok(ForwardOutput { rows, simulated_time: Duration::from_millis(2) })
     }
 
     fn read_block(&self, _slot: BlockSlot) -> Vec<u8> {
@@ -190,43 +188,43 @@ impl Backend for Fragile {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn err_05_over_sockets_a_worker_that_fails_once_costs_a_pause_and_no_token() {
+async fn transient_engine_failure_loses_no_tokens() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let key = KeyRing::load(&cluster.key()).unwrap();
-    let config = ClusterConfig::program("fragile", key).unwrap().seed(&gateway.address);
+    let key = KeyRing::load(&cluster.key_path()).unwrap();
+    let config = ClusterConfig::application("fragile", key).unwrap().seed(&gateway.address);
     let mesh = Mesh::join(ClusterConfig { data_dir: cluster.data_dir("fragile"), ..config }).await.unwrap();
     let (steps, fails_at) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(u32::MAX)));
     let shared = (steps.clone(), fails_at.clone());
-    let make = move || Fragile { steps: shared.0.clone(), fails_at: shared.1.clone() };
-    let model = Arc::new(TextModel::new("fragile", make).unwrap());
-    let role = WorkerRole { model, engine: "fragile".to_owned(), count: 1, duty: Role::Both };
+    let make_backend = move || FailingBackend { steps: shared.0.clone(), fails_at: shared.1.clone() };
+    let model = Arc::new(TextModel::new("fragile", make_backend).unwrap());
+    let role = WorkerConfig { model, engine: "fragile".to_owned(), count: 1, role: WorkerRole::Both };
     let worker = starling::worker::Node::start(&mesh, NodeOptions { worker: Some(role), ..NodeOptions::default() })
         .await
         .unwrap();
     worker.ready().await;
-    let body = ask_long("fragile", "go on", 12);
-    let well = async || gateway.chat(&body).await.0 == 200;
-    for at in [0, 5] {
-        until("it serves", PATIENCE, well).await;
+    let body = fixed_length_request("fragile", "go on", 12);
+    let is_serving = async || gateway.chat(&body).await.0 == 200;
+    for failing_step in [0, 5] {
+        wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
         for stream in [false, true] {
-            until("it serves again", PATIENCE, well).await;
+            wait_until("the worker is serving again", WAIT_TIMEOUT, is_serving).await;
             steps.store(0, SeqCst);
-            fails_at.store(at, SeqCst);
+            fails_at.store(failing_step, SeqCst);
             let mut body = body.clone();
             body["stream"] = json!(stream);
-            let answer = client().post(gateway.url("/v1/chat/completions")).json(&body).send().await.unwrap();
-            let status = answer.status().as_u16();
-            let text = answer.text().await.unwrap();
+            let response = client().post(gateway.url("/v1/chat/completions")).json(&body).send().await.unwrap();
+            let status = response.status().as_u16();
+            let text = response.text().await.unwrap();
             fails_at.store(u32::MAX, SeqCst);
-            eprintln!("fails at step {at}, stream {stream}: {status} {text:.300}");
-            // The request goes on in the engine's next life; who asked sees a pause and every token.
+            eprintln!("fails at step {failing_step}, stream {stream}: {status} {text:.300}");
+            // The request resumes after the engine restarts; the client sees only a pause.
             assert_eq!(status, 200, "{text}");
             assert!(!text.contains("\"error\"") && text.contains("\"finish_reason\":\"length\""), "{text}");
             assert_eq!(text.contains("[DONE]"), stream, "{text}");
             for name in ["starling_router_reservations", "starling_gateway_permits_in_use", "starling_streams_open"] {
                 let zero = async || gateway.metric(name, "").await == 0.0;
-                until(&format!("{name} is 0"), Duration::from_secs(5), zero).await;
+                wait_until(&format!("{name} is 0"), Duration::from_secs(5), zero).await;
             }
         }
     }
@@ -235,71 +233,70 @@ async fn err_05_over_sockets_a_worker_that_fails_once_costs_a_pause_and_no_token
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cnt_03_over_sockets_the_late_end_of_an_earlier_life_leaves_the_new_one_alone() {
+async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let with_http = ["--http", "127.0.0.1:0"];
     let mut old = cluster.join("w1", &[&gateway.address], &with_http).await;
-    until("it serves", PATIENCE, async || cluster.serving_workers("w1", &gateway).await == 1).await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w1", &gateway).await == 1).await;
     let mut slow = Vec::new();
     for n in 0..4 {
-        let mut events = gateway.stream(&ask_long(&old.model, &format!("{n} slow"), 1500)).await;
+        let mut events = gateway.stream(&fixed_length_request(&old.model, &format!("{n} slow"), 1500)).await;
         events.first_text().await;
         slow.push(events);
     }
     let w2 = cluster.join("w2", &[&gateway.address], &with_http).await;
-    until("it serves", PATIENCE, async || cluster.serving_workers("w2", &gateway).await == 1).await;
-    // The old life is only frozen: its requests end when it thaws, long after the new life has begun.
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w2", &gateway).await == 1).await;
+    // Freeze the old incarnation so that its requests end after the new one has started.
     old.signal("STOP").await;
-    let gone = async || cluster.serving_workers("w1", &gateway).await == 0;
-    until("it is down", PATIENCE, gone).await;
+    let is_down = async || cluster.serving_workers("w1", &gateway).await == 0;
+    wait_until("the frozen worker is marked down", WAIT_TIMEOUT, is_down).await;
     let args = ["--http", "127.0.0.1:0", "--name", "w1"];
     let new = cluster.join("w1-again", &[&gateway.address], &args).await;
-    until("it serves", PATIENCE, async || cluster.serving_workers("w1", &gateway).await == 1).await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w1", &gateway).await == 1).await;
     old.signal("CONT").await;
     for events in slow {
-        let told = events.rest().await;
-        assert!(told.error.is_some() || told.done, "{told:?}");
+        let output = events.read_to_end().await;
+        assert!(output.error.is_some() || output.done, "{output:?}");
     }
-    let ended = tokio::time::timeout(PATIENCE, old.child.wait()).await.expect("the old one ends").unwrap();
-    assert_eq!(ended.code(), Some(1), "{}", old.tail());
-    until("nothing is reserved", Duration::from_secs(5), async || {
+    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, old.child.wait()).await.expect("the old incarnation should exit").unwrap();
+    assert_eq!(exit_status.code(), Some(1), "{}", old.log_tail());
+    wait_until("nothing is reserved", Duration::from_secs(5), async || {
         gateway.metric("starling_router_reservations", "").await == 0.0
     })
     .await;
     for n in 0..20 {
-        let (status, body) = gateway.chat(&ask(&w2.model, &format!("{n} {n} and so on"), 1)).await;
+        let (status, body) = gateway.chat(&chat_request(&w2.model, &format!("{n} {n} and so on"), 1)).await;
         assert_eq!(status, 200, "{body}");
         assert!(gateway.metric("starling_router_reservations", "").await >= 0.0);
-        // The router knows of nothing at either of them: what the old life ended is not taken off the new one's account.
-        let seen = candidates(&cluster, &gateway).await;
-        let idle = |one: &Value| one["in_flight"] == 0 && one["queued_tokens"] == 0;
-        assert!(seen.len() == 2 && seen.iter().all(idle), "{seen:?}");
+        // Completions from the old incarnation must not change the load tracked for the new one.
+        let workers = latest_candidates(&cluster, &gateway).await;
+        let idle = |candidate: &Value| candidate["in_flight"] == 0 && candidate["queued_tokens"] == 0;
+        assert!(workers.len() == 2 && workers.iter().all(idle), "{workers:?}");
     }
-    let before = [generated(&new).await, generated(&w2).await];
-    let prompts: Vec<Value> = (0..8).map(|n| ask_long(&w2.model, &format!("{n} at once"), 40)).collect();
-    let all = futures::future::join_all(prompts.iter().map(|prompt| gateway.chat(prompt))).await;
-    assert!(all.iter().all(|(status, _)| *status == 200), "{all:?}");
-    let share = [generated(&new).await - before[0], generated(&w2).await - before[1]];
-    assert!(share.iter().all(|part| *part >= 80.0), "8 answers of 40 tokens went {share:?}");
+    let before = [generated_tokens(&new).await, generated_tokens(&w2).await];
+    let prompts: Vec<Value> = (0..8).map(|n| fixed_length_request(&w2.model, &format!("{n} at once"), 40)).collect();
+    let responses = futures::future::join_all(prompts.iter().map(|prompt| gateway.chat(prompt))).await;
+    assert!(responses.iter().all(|(status, _)| *status == 200), "{responses:?}");
+    let tokens_per_worker = [generated_tokens(&new).await - before[0], generated_tokens(&w2).await - before[1]];
+    assert!(tokens_per_worker.iter().all(|tokens| *tokens >= 80.0), "uneven distribution of 8 outputs of 40 tokens: {tokens_per_worker:?}");
 }
 
-/// The workers that were looked at for the newest request.
-async fn candidates(cluster: &Cluster, at: &Node) -> Vec<Value> {
-    let newest = cluster.rows("requests", at).await["requests"][0]["request"].as_str().unwrap().to_owned();
-    let key = cluster.key();
-    let args = ["why", &newest, "--json", "--node", &at.address, "--key-file", key.to_str().unwrap()];
-    let told: Value = serde_json::from_slice(&cluster.run(&args).await.stdout).expect("--json prints JSON");
-    told["receipts"][0][1]["candidates"].as_array().cloned().unwrap_or_default()
+/// Returns the routing candidates of the latest request.
+async fn latest_candidates(cluster: &Cluster, node: &Node) -> Vec<Value> {
+    let newest = cluster.inspect("requests", node).await["requests"][0]["request"].as_str().unwrap().to_owned();
+    let key = cluster.key_path();
+    let args = ["why", &newest, "--json", "--node", &node.address, "--key-file", key.to_str().unwrap()];
+    let output: Value = serde_json::from_slice(&cluster.run(&args).await.stdout).expect("--json prints JSON");
+    output["receipts"][0][1]["candidates"].as_array().cloned().unwrap_or_default()
 }
 
-/// Tokens that a worker has generated.
-async fn generated(node: &Node) -> f64 {
+async fn generated_tokens(node: &Node) -> f64 {
     node.metric("starling_worker_tokens_generated_total", "").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lif_04_over_sockets_a_model_that_is_listed_can_be_asked_at_once() {
+async fn model_is_servable_as_soon_as_it_is_listed() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     for round in 0..5 {
@@ -309,18 +306,18 @@ async fn lif_04_over_sockets_a_model_that_is_listed_can_be_asked_at_once() {
             let list = client().get(gateway.url("/v1/models")).send().await.unwrap().text().await.unwrap();
             list.contains(&model)
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         while !listed().await {
-            assert!(begun.elapsed() < PATIENCE, "{model} is never listed");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{model} is never listed");
         }
-        let (status, body) = gateway.chat(&ask(&model, "first sight", 2)).await;
+        let (status, body) = gateway.chat(&chat_request(&model, "first sight", 2)).await;
         assert_eq!(status, 200, "{body}");
         drop(launched.ready().await);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bal_02_over_sockets_eight_at_once_are_shared_evenly() {
+async fn concurrent_requests_are_balanced_across_workers() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let workers = [
@@ -328,12 +325,12 @@ async fn bal_02_over_sockets_eight_at_once_are_shared_evenly() {
         cluster.join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"]).await,
     ];
     for worker in &workers {
-        until("it serves", PATIENCE, async || cluster.serving_workers(&worker.name, &gateway).await == 1).await;
+        wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(&worker.name, &gateway).await == 1).await;
     }
-    let mut first = gateway.stream(&ask_long(&workers[0].model, "one ahead", 3000)).await;
+    let mut first = gateway.stream(&fixed_length_request(&workers[0].model, "one ahead", 3000)).await;
     first.first_text().await;
     let opened = (0..8).map(async |n| {
-        let mut events = gateway.stream(&ask_long(&workers[0].model, &format!("{n} at once"), 3000)).await;
+        let mut events = gateway.stream(&fixed_length_request(&workers[0].model, &format!("{n} at once"), 3000)).await;
         events.first_text().await;
         events
     });
@@ -343,12 +340,12 @@ async fn bal_02_over_sockets_eight_at_once_are_shared_evenly() {
         running.push(worker.metric("starling_worker_sequences_running", "").await);
     }
     eprintln!("running: {running:?}");
-    assert!(running.iter().all(|count| (4.0..=5.0).contains(count)), "nine streams went {running:?}");
+    assert!(running.iter().all(|count| (4.0..=5.0).contains(count)), "uneven distribution of 9 streams: {running:?}");
     drop((first, streams));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bal_03_over_sockets_paced_requests_use_every_worker() {
+async fn sequential_requests_use_every_worker() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let mut workers = Vec::new();
@@ -356,16 +353,16 @@ async fn bal_03_over_sockets_paced_requests_use_every_worker() {
         workers.push(cluster.join(name, &[&gateway.address], &["--http", "127.0.0.1:0"]).await);
     }
     for worker in &workers {
-        until("it serves", PATIENCE, async || cluster.serving_workers(&worker.name, &gateway).await == 1).await;
+        wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(&worker.name, &gateway).await == 1).await;
     }
     for n in 0..200 {
-        let (status, body) = gateway.chat(&ask(&workers[0].model, &format!("{n} is one of many prompts"), 1)).await;
+        let (status, body) = gateway.chat(&chat_request(&workers[0].model, &format!("{n} is one of many prompts"), 1)).await;
         assert_eq!(status, 200, "{body}");
     }
-    let mut share = Vec::new();
+    let mut tokens_per_worker = Vec::new();
     for worker in &workers {
-        share.push(generated(worker).await);
+        tokens_per_worker.push(generated_tokens(worker).await);
     }
-    eprintln!("200 paced requests went {share:?}");
-    assert!(share.iter().all(|part| (30.0..=70.0).contains(part)), "200 paced requests went {share:?}");
+    eprintln!("distribution of 200 sequential requests: {tokens_per_worker:?}");
+    assert!(tokens_per_worker.iter().all(|tokens| (30.0..=70.0).contains(tokens)), "uneven distribution of 200 sequential requests: {tokens_per_worker:?}");
 }

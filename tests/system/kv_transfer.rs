@@ -1,92 +1,91 @@
-//! Blocks and running requests that go from one node to another: the same texts, nothing computed twice.
+//! Migration between nodes with the real model: identical output and no recomputation.
 
 use futures::future::join_all;
 use serde_json::Value;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask_long;
-use crate::support::harness::model;
-use crate::support::harness::until;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::fixed_length_request;
+use crate::support::harness::model_path;
+use crate::support::harness::wait_until;
 
 const STREAMS: usize = 8;
 const TOKENS: u32 = 240;
 
-/// A front node without a worker, and two workers of the real model.
-async fn three(cluster: &Cluster, options: &[&str]) -> [Node; 3] {
-    let path = model();
-    let front = cluster.up("front", &["--role", "router,gateway"]).await;
+/// Starts a frontend and two workers with the real model.
+async fn start_nodes(cluster: &Cluster, options: &[&str]) -> [Node; 3] {
+    let path = model_path();
+    let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
     let mut args = vec!["--role", "worker", "--http", "127.0.0.1:0", "--engine", "embedded", "--workers", "1"];
     args.extend(["--model", path.to_str().unwrap()]);
     args.extend(options);
-    let one = cluster.join("one", &[&front.address], &args).await;
-    let two = cluster.join("two", &[&front.address], &args).await;
+    let one = cluster.join("one", &[&frontend.address], &args).await;
+    let two = cluster.join("two", &[&frontend.address], &args).await;
     for node in [&one, &two] {
-        until("it serves", PATIENCE, async || cluster.serving_workers(&node.name, &front).await == 1).await;
+        wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(&node.name, &frontend).await == 1).await;
     }
-    [front, one, two]
+    [frontend, one, two]
 }
 
 /// Whether the node lists an instance with this label.
-async fn sees(cluster: &Cluster, node: &Node, label: &str) -> bool {
-    let key = cluster.key();
+async fn lists_label(cluster: &Cluster, node: &Node, label: &str) -> bool {
+    let key = cluster.key_path();
     let out = cluster.run(&["instances", "--node", &node.address, "--key-file", key.to_str().unwrap()]).await;
     String::from_utf8_lossy(&out.stdout).contains(label)
 }
 
-/// Runs a verb at a node.
-async fn verb(cluster: &Cluster, node: &Node, words: &[&str]) {
-    let key = cluster.key();
-    let mut all = words.to_vec();
-    all.extend(["--node", &node.address, "--key-file", key.to_str().unwrap()]);
-    let out = cluster.run(&all).await;
-    assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));
+async fn run_cli(cluster: &Cluster, node: &Node, args: &[&str]) {
+    let key = cluster.key_path();
+    let mut command = args.to_vec();
+    command.extend(["--node", &node.address, "--key-file", key.to_str().unwrap()]);
+    let out = cluster.run(&command).await;
+    assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
 }
 
-fn chat(node: &Node, kind: usize, salt: &str) -> Value {
-    let name = ["river", "stone", "cloud", "amber", "field", "north", "light", "copper"][kind % STREAMS];
+fn story_request(node: &Node, index: usize, salt: &str) -> Value {
+    let name = ["river", "stone", "cloud", "amber", "field", "north", "light", "copper"][index % STREAMS];
     let story = "It was old, and it was known to all who lived beside it. ".repeat(6);
-    let mut body = ask_long(&node.model, &format!("Tell a story of the {name}. {story}"), TOKENS);
+    let mut body = fixed_length_request(&node.model, &format!("Tell a story of the {name}. {story}"), TOKENS);
     body["cache_salt"] = salt.into();
     body
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn eight_streams_of_a_drained_worker_go_on_at_another_node_and_no_token_is_computed_twice() {
+async fn drain_migrates_streams_without_recomputing_tokens() {
     let cluster = Cluster::new().await;
-    let [mut front, one, two] = three(&cluster, &[]).await;
-    front.model.clone_from(&one.model);
-    let front = front;
-    let whole = join_all((0..STREAMS).map(async |kind| front.stream(&chat(&front, kind, "whole")).await.rest().await));
-    let whole = whole.await;
-    // One that computes prompts takes no whole requests; most begin at the other one.
-    verb(&cluster, &front, &["role", "two/0", "prefill"]).await;
-    until("the role is seen", PATIENCE, async || sees(&cluster, &front, "role=prefill").await).await;
-    let begin = (0..STREAMS).map(async |kind| {
-        let mut stream = front.stream(&chat(&front, kind, "moved")).await;
+    let [mut frontend, one, two] = start_nodes(&cluster, &[]).await;
+    frontend.model.clone_from(&one.model);
+    let frontend = frontend;
+    let baseline = join_all((0..STREAMS).map(async |index| frontend.stream(&story_request(&frontend, index, "whole")).await.read_to_end().await));
+    let baseline = baseline.await;
+    // Make the second worker prefill-only so that most streams start on the first.
+    run_cli(&cluster, &frontend, &["role", "two/0", "prefill"]).await;
+    wait_until("the role change propagates", WAIT_TIMEOUT, async || lists_label(&cluster, &frontend, "role=prefill").await).await;
+    let starts = (0..STREAMS).map(async |index| {
+        let mut stream = frontend.stream(&story_request(&frontend, index, "moved")).await;
         (stream.first_text().await, stream)
     });
-    let streams = join_all(begin).await;
+    let streams = join_all(starts).await;
     let running = one.metric("starling_worker_sequences_running", "").await;
-    assert!(running > 0.0, "some are in the middle");
-    verb(&cluster, &front, &["role", "two/0", "both"]).await;
-    let rest = join_all(streams.into_iter().map(async |(first, stream)| (first, stream.rest().await)));
-    let (told, ()) = futures::join!(rest, verb(&cluster, &front, &["drain", "one/0"]));
-    for ((first, told), whole) in told.iter().zip(&whole) {
-        assert!(told.done && told.error.is_none(), "{told:?}");
-        assert_eq!((format!("{first}{}", told.text), &told.finish), (whole.text.clone(), &whole.finish));
+    assert!(running > 0.0, "some streams should still be running");
+    run_cli(&cluster, &frontend, &["role", "two/0", "both"]).await;
+    let rest = join_all(streams.into_iter().map(async |(first, stream)| (first, stream.read_to_end().await)));
+    let (outputs, ()) = futures::join!(rest, run_cli(&cluster, &frontend, &["drain", "one/0"]));
+    for ((first, output), baseline) in outputs.iter().zip(&baseline) {
+        assert!(output.done && output.error.is_none(), "{output:?}");
+        assert_eq!((format!("{first}{}", output.text), &output.finish_reason), (baseline.text.clone(), &baseline.finish_reason));
     }
-    let moved = front.metric("starling_gateway_migrations_total", "outcome=\"migrated\"").await;
-    assert!(moved >= running, "{moved} of {running} went on elsewhere");
+    let migrated = frontend.metric("starling_gateway_migrations_total", "outcome=\"migrated\"").await;
+    assert!(migrated >= running, "only {migrated} of {running} streams migrated");
     for node in [&one, &two] {
         assert_eq!(node.metric("starling_worker_tokens_recomputed_total", "").await, 0.0, "{}", node.name);
-        let zero = async |name: &str| {
-            let at_rest = async || node.metric(name, "").await == 0.0;
-            until(name, PATIENCE, at_rest).await;
+        let wait_for_zero = async |name: &str| {
+            let is_zero = async || node.metric(name, "").await == 0.0;
+            wait_until(name, WAIT_TIMEOUT, is_zero).await;
         };
-        zero("starling_worker_kv_blocks_pinned").await;
-        zero("starling_transfer_leases_open").await;
+        wait_for_zero("starling_worker_kv_blocks_pinned").await;
+        wait_for_zero("starling_transfer_leases_open").await;
     }
     assert!(two.metric("starling_worker_tokens_generated_total", "").await > 0.0);
 }

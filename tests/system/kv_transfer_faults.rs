@@ -1,9 +1,9 @@
-//! Either side of a transfer of KV blocks is killed, stopped or cut off at a moment that a seed chooses.
+//! Kills, freezes or partitions either side of a KV transfer at a seeded random time.
 //!
-//! Three real processes: a gateway, a worker that computes prompts, a worker that answers. The simulated engine's answers
-//! depend on the bytes of its KV memory, so a wrong block is a wrong word. The moments are spread over a whole split
-//! request: before its ticket, while it is opened, computed for, granted, pulled and completed, and after it.
-//! `STARLING_TRANSFER_FAULTS=500` runs so many of each kind of network, `STARLING_TRANSFER_SEED` begins elsewhere.
+//! The cluster has a gateway, a prefill worker and a decode worker. Fault times cover every phase
+//! of a disaggregated request. The simulated engine's output depends on its KV bytes, so a corrupt
+//! block changes the text. `STARLING_TRANSFER_FAULTS` sets the number of runs per test and
+//! `STARLING_TRANSFER_SEED` the first seed.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -12,15 +12,14 @@ use serde_json::Value;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask_long;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::fixed_length_request;
 use crate::support::harness::post;
-use crate::support::harness::until;
-use crate::support::network::measurements::seconds;
-use crate::support::network::cluster::Lab;
+use crate::support::harness::wait_until;
+use crate::support::network::measurements::check_duration;
+use crate::support::network::cluster::NetworkCluster;
 
-/// What is zero on every process when nothing runs.
-const AT_REST: [&str; 6] = [
+const ZERO_WHEN_IDLE: [&str; 6] = [
     "starling_transfer_leases_open",
     "starling_worker_kv_blocks_pinned",
     "starling_worker_sequences_running",
@@ -28,217 +27,216 @@ const AT_REST: [&str; 6] = [
     "starling_router_reservations",
     "starling_gateway_requests_in_flight",
 ];
-/// A ticket's lease, the time between two looks at it, and what a busy machine adds.
-const LEASE: Duration = Duration::from_secs(5);
-/// Longest wait for the answer of a disturbed request.
-const ANSWER: Duration = Duration::from_secs(30);
-const WORKERS: [(&str, &str); 2] = [("giver", "prefill"), ("taker", "decode")];
-/// Small steps, so that computing a prompt takes a while.
-const SLOW: [&str; 4] = ["--workers", "1", "--max-num-batched-tokens", "64"];
+/// Lease duration plus the expiry check interval and slack for a busy machine.
+const LEASE_RELEASE_TARGET: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const WORKERS: [(&str, &str); 2] = [("producer", "prefill"), ("consumer", "decode")];
+/// A small token budget spreads prefill over many steps.
+const SLOW_PREFILL_ARGS: [&str; 4] = ["--workers", "1", "--max-num-batched-tokens", "64"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    Killed,
-    Stopped,
-    Cut,
+    Kill,
+    Freeze,
+    Partition,
 }
 
-/// Where the processes live: on one machine, or each on a network address of its own.
-enum Net {
-    Near(Cluster),
-    Far(Lab),
+/// Whether nodes share the loopback interface or each have a network namespace.
+enum Topology {
+    Loopback(Cluster),
+    Namespaces(NetworkCluster),
 }
 
-impl Net {
+impl Topology {
     fn cluster(&self) -> &Cluster {
         match self {
-            Self::Near(cluster) => cluster,
-            Self::Far(lab) => &lab.cluster,
+            Self::Loopback(cluster) => cluster,
+            Self::Namespaces(namespaces) => &namespaces.cluster,
         }
     }
 
-    async fn start(&self, place: usize, name: &str, seed: Option<&Node>, args: &[&str]) -> Node {
+    async fn start(&self, host: usize, name: &str, seed: Option<&Node>, args: &[&str]) -> Node {
         match self {
-            Self::Far(lab) => lab.start(place, name, if seed.is_some() { &[0] } else { &[] }, args).await,
-            Self::Near(cluster) => {
+            Self::Namespaces(namespaces) => namespaces.start(host, name, if seed.is_some() { &[0] } else { &[] }, args).await,
+            Self::Loopback(cluster) => {
                 let http = ["--http", "127.0.0.1:0"];
-                let verb = match seed {
+                let subcommand = match seed {
                     None => vec!["up", "--bind", "127.0.0.1:0"],
                     Some(seed) => vec!["join", &seed.address],
                 };
-                cluster.launch(name, &[&verb[..], &http].concat(), args).ready().await
+                cluster.launch(name, &[&subcommand[..], &http].concat(), args).ready().await
             }
         }
     }
 }
 
-struct World {
-    net: Net,
+struct Fixture {
+    topology: Topology,
     gateway: Node,
     workers: [Node; 2],
-    /// A cluster of its own, for the answer that is right.
+    /// A separate single-node cluster that produces the expected outputs.
     reference: Node,
-    asked: u64,
-    /// How long an undisturbed split request takes.
-    whole: Duration,
+    request_count: u64,
+    /// Latency of a disaggregated request without faults.
+    baseline_latency: Duration,
 }
 
-/// One number after another, the same for the same seed.
-fn next(state: &mut u64) -> u64 {
+fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mixed = (*state ^ (*state >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     mixed ^ (mixed >> 31)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the length of the loop is given by whoever runs it")]
-fn number(name: &str, usual: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+#[expect(clippy::disallowed_methods, reason = "environment variables select the run count and seed")]
+fn env_number(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-async fn start_worker(net: &Net, which: usize, gateway: &Node) -> Node {
-    let (name, role) = WORKERS[which];
+async fn start_worker(topology: &Topology, worker_index: usize, gateway: &Node) -> Node {
+    let (name, role) = WORKERS[worker_index];
     let args = ["--role", "worker", "--worker-role", role];
-    net.start(which + 1, name, Some(gateway), &[&args[..], &SLOW].concat()).await
+    topology.start(worker_index + 1, name, Some(gateway), &[&args[..], &SLOW_PREFILL_ARGS].concat()).await
 }
 
-impl World {
-    async fn new(net: Net) -> Self {
-        let gateway = net.start(0, "gateway", None, &["--role", "router,gateway"]).await;
-        let workers = [start_worker(&net, 0, &gateway).await, start_worker(&net, 1, &gateway).await];
-        let reference = net.cluster().up("reference", &SLOW).await;
-        let mut world = Self { net, gateway, workers, reference, asked: 0, whole: Duration::from_secs(1) };
-        world.splits().await;
-        let body = world.question();
-        let begun = Instant::now();
-        let (status, answer) = world.gateway.chat(&body).await;
-        assert_eq!(status, 200, "{answer}");
-        world.whole = begun.elapsed();
-        eprintln!("a split request takes {:?}", world.whole);
-        world
+impl Fixture {
+    async fn new(topology: Topology) -> Self {
+        let gateway = topology.start(0, "gateway", None, &["--role", "router,gateway"]).await;
+        let workers = [start_worker(&topology, 0, &gateway).await, start_worker(&topology, 1, &gateway).await];
+        let reference = topology.cluster().up("reference", &SLOW_PREFILL_ARGS).await;
+        let mut fixture = Self { topology, gateway, workers, reference, request_count: 0, baseline_latency: Duration::from_secs(1) };
+        fixture.wait_for_disaggregation().await;
+        let body = fixture.next_request();
+        let started = Instant::now();
+        let (status, response) = fixture.gateway.chat(&body).await;
+        assert_eq!(status, 200, "{response}");
+        fixture.baseline_latency = started.elapsed();
+        eprintln!("disaggregated request latency: {:?}", fixture.baseline_latency);
+        fixture
     }
 
-    /// A long prompt that no other one begins like.
-    fn question(&mut self) -> Value {
-        self.asked += 1;
-        let at = self.asked;
-        let words = (0..160).map(|word| format!("stone {at} beside {} and water", (word * word + at) % 97));
-        ask_long(&self.reference.model, &format!("{at}: {}", words.collect::<Vec<_>>().join(", ")), 12)
+    /// Builds a long prompt with a unique prefix.
+    fn next_request(&mut self) -> Value {
+        self.request_count += 1;
+        let prompt_id = self.request_count;
+        let phrases = (0..160).map(|index| format!("stone {prompt_id} beside {} and water", (index * index + prompt_id) % 97));
+        fixed_length_request(&self.reference.model, &format!("{prompt_id}: {}", phrases.collect::<Vec<_>>().join(", ")), 12)
     }
 
-    /// Waits until requests are split again.
-    async fn splits(&mut self) {
-        let begun = Instant::now();
+    /// Sends requests until one uses disaggregated prefill.
+    async fn wait_for_disaggregation(&mut self) {
+        let started = Instant::now();
         loop {
-            let split = "kind=\"remote_prefill\",outcome=\"complete\"";
-            let before = self.workers[1].metric("starling_worker_remote_kv_requests_total", split).await;
-            let question = self.question();
-            let first = self.gateway.chat(&question).await;
+            let labels = "kind=\"remote_prefill\",outcome=\"complete\"";
+            let before = self.workers[1].metric("starling_worker_remote_kv_requests_total", labels).await;
+            let request = self.next_request();
+            let response = self.gateway.chat(&request).await;
             // Just after a fault the gateway may know of no worker yet.
-            let after = self.workers[1].metric("starling_worker_remote_kv_requests_total", split).await;
-            if first.0 == 200 && after > before {
+            let after = self.workers[1].metric("starling_worker_remote_kv_requests_total", labels).await;
+            if response.0 == 200 && after > before {
                 return;
             }
-            if begun.elapsed() >= 2 * PATIENCE {
-                let rows = self.net.cluster().rows("instances", &self.gateway).await;
-                panic!("no request is split: {first:?}\n{rows}\n{}", self.gateway.tail());
+            if started.elapsed() >= 2 * WAIT_TIMEOUT {
+                let rows = self.topology.cluster().inspect("instances", &self.gateway).await;
+                panic!("no request used disaggregated prefill: {response:?}\n{rows}\n{}", self.gateway.log_tail());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    async fn inject(&self, fault: Fault, which: usize) {
-        match (fault, &self.net) {
-            (Fault::Killed, _) => self.workers[which].signal("KILL").await,
-            (Fault::Stopped, _) => self.workers[which].signal("STOP").await,
-            (Fault::Cut, Net::Far(lab)) => lab.split(&[which + 1], &[0, 2 - which]),
-            (Fault::Cut, Net::Near(_)) => unreachable!("one machine has no network to cut"),
+    async fn inject(&self, fault: Fault, worker_index: usize) {
+        match (fault, &self.topology) {
+            (Fault::Kill, _) => self.workers[worker_index].signal("KILL").await,
+            (Fault::Freeze, _) => self.workers[worker_index].signal("STOP").await,
+            (Fault::Partition, Topology::Namespaces(namespaces)) => namespaces.partition(&[worker_index + 1], &[0, 2 - worker_index]),
+            (Fault::Partition, Topology::Loopback(_)) => unreachable!("loopback cannot be partitioned"),
         }
     }
 
-    async fn undo(&mut self, fault: Fault, which: usize) {
-        match (fault, &self.net) {
-            (Fault::Killed, net) => {
-                self.workers[which].child.wait().await.unwrap();
-                self.workers[which] = start_worker(net, which, &self.gateway).await;
+    async fn recover(&mut self, fault: Fault, worker_index: usize) {
+        match (fault, &self.topology) {
+            (Fault::Kill, topology) => {
+                self.workers[worker_index].child.wait().await.unwrap();
+                self.workers[worker_index] = start_worker(topology, worker_index, &self.gateway).await;
             }
-            (Fault::Stopped, _) => self.workers[which].signal("CONT").await,
-            (Fault::Cut, Net::Far(lab)) => lab.heal(),
-            (Fault::Cut, Net::Near(_)) => {}
+            (Fault::Freeze, _) => self.workers[worker_index].signal("CONT").await,
+            (Fault::Partition, Topology::Namespaces(namespaces)) => namespaces.heal(),
+            (Fault::Partition, Topology::Loopback(_)) => {}
         }
     }
 
-    /// How long until nothing is held at a process.
-    async fn at_rest(&self, node: &Node) -> Duration {
-        let zero = async || {
-            for name in AT_REST {
+    /// Returns the time until the node has released all request resources.
+    async fn wait_until_idle(&self, node: &Node) -> Duration {
+        let is_idle = async || {
+            for name in ZERO_WHEN_IDLE {
                 if node.metric(name, "").await != 0.0 {
                     return false;
                 }
             }
             true
         };
-        until(&format!("{} holds nothing", node.name), LEASE + PATIENCE, zero).await
+        wait_until(&format!("{} is idle", node.name), LEASE_RELEASE_TARGET + WAIT_TIMEOUT, is_idle).await
     }
 
-    /// One disturbed request. How long after its answer the others held something, and the disturbed one after its return.
+    /// Runs one request with a fault. Returns the resource release times of the healthy nodes (from
+    /// the response) and of the faulted node (from its recovery).
     #[expect(
         clippy::disallowed_methods,
-        reason = "the answer is read while its worker is disturbed, and awaited below"
+        reason = "the request task is joined after the fault is injected"
     )]
-    async fn disturb(&mut self, fault: Fault, which: usize, after: Duration) -> (Duration, Duration) {
-        let body = self.question();
-        let (status, right) = self.reference.chat(&body).await;
-        assert_eq!(status, 200, "{right}");
+    async fn run_with_fault(&mut self, fault: Fault, worker_index: usize, delay: Duration) -> (Duration, Duration) {
+        let body = self.next_request();
+        let (status, expected) = self.reference.chat(&body).await;
+        assert_eq!(status, 200, "{expected}");
         let url = self.gateway.url("/v1/chat/completions");
-        let answer = tokio::spawn(async move { post(&url, &body).await });
-        // The moment is the test: nothing can be waited for instead.
-        tokio::time::sleep(after).await;
-        self.inject(fault, which).await;
-        let answered = tokio::time::timeout(ANSWER, answer).await;
-        let (status, answer) = answered.unwrap_or_else(|_| panic!("no answer\n{}", self.gateway.tail())).unwrap();
-        assert_eq!(status, 200, "{answer}\n{}", self.gateway.tail());
-        let text = |answer: &Value| answer["choices"][0]["message"]["content"].clone();
-        assert_eq!(text(&answer), text(&right), "another answer\n{}", self.gateway.tail());
-        let other = self.at_rest(&self.workers[1 - which]).await.max(self.at_rest(&self.gateway).await);
-        self.undo(fault, which).await;
-        let own = self.at_rest(&self.workers[which]).await;
+        let request_task = tokio::spawn(async move { post(&url, &body).await });
+        // The sleep sets the timing of the fault.
+        tokio::time::sleep(delay).await;
+        self.inject(fault, worker_index).await;
+        let result = tokio::time::timeout(RESPONSE_TIMEOUT, request_task).await;
+        let (status, response) = result.unwrap_or_else(|_| panic!("request timed out\n{}", self.gateway.log_tail())).unwrap();
+        assert_eq!(status, 200, "{response}\n{}", self.gateway.log_tail());
+        let text = |response: &Value| response["choices"][0]["message"]["content"].clone();
+        assert_eq!(text(&response), text(&expected), "output mismatch\n{}", self.gateway.log_tail());
+        let healthy_release_time = self.wait_until_idle(&self.workers[1 - worker_index]).await.max(self.wait_until_idle(&self.gateway).await);
+        self.recover(fault, worker_index).await;
+        let faulted_release_time = self.wait_until_idle(&self.workers[worker_index]).await;
         for node in self.workers.iter_mut().chain([&mut self.gateway]) {
-            assert!(node.child.try_wait().unwrap().is_none(), "{} ended by itself\n{}", node.name, node.tail());
+            assert!(node.child.try_wait().unwrap().is_none(), "{} exited unexpectedly\n{}", node.name, node.log_tail());
         }
-        (other, own)
+        (healthy_release_time, faulted_release_time)
     }
 }
 
-/// Runs of one kind of network; in each, one of `faults` meets one side at one moment.
-async fn faults(net: Net, kinds: &[Fault], usual: u64) {
-    let mut world = World::new(net).await;
-    let (runs, first) = (number("STARLING_TRANSFER_FAULTS", usual), number("STARLING_TRANSFER_SEED", 1));
+/// Injects one fault per run, cycling through both workers and all `kinds`.
+async fn run_fault_schedule(topology: Topology, kinds: &[Fault], default_runs: u64) {
+    let mut fixture = Fixture::new(topology).await;
+    let (runs, first_seed) = (env_number("STARLING_TRANSFER_FAULTS", default_runs), env_number("STARLING_TRANSFER_SEED", 1));
     let (mut slowest, mut counts) = ([Duration::ZERO; 2], std::collections::BTreeMap::<String, u32>::new());
-    for seed in first..first + runs {
+    for seed in first_seed..first_seed + runs {
         let mut state = seed;
-        let which = (seed % 2) as usize;
+        let worker_index = (seed % 2) as usize;
         let fault = kinds[(seed / 2) as usize % kinds.len()];
-        let after = world.whole.mul_f64(1.1 * (next(&mut state) % 1_000) as f64 / 1_000.0);
-        eprintln!("seed {seed}: the {} is {fault:?} after {after:?}", WORKERS[which].0);
-        let (other, own) = world.disturb(fault, which, after).await;
-        slowest = [slowest[0].max(other), slowest[1].max(own)];
-        *counts.entry(format!("{} {fault:?}", WORKERS[which].0)).or_default() += 1;
-        world.splits().await;
+        let delay = fixture.baseline_latency.mul_f64(1.1 * (splitmix64(&mut state) % 1_000) as f64 / 1_000.0);
+        eprintln!("seed {seed}: {fault:?} {} after {delay:?}", WORKERS[worker_index].0);
+        let (healthy_release_time, faulted_release_time) = fixture.run_with_fault(fault, worker_index, delay).await;
+        slowest = [slowest[0].max(healthy_release_time), slowest[1].max(faulted_release_time)];
+        *counts.entry(format!("{} {fault:?}", WORKERS[worker_index].0)).or_default() += 1;
+        fixture.wait_for_disaggregation().await;
     }
-    eprintln!("{runs} runs: {counts:?}; slowest to rest: others {:?}, disturbed {:?}", slowest[0], slowest[1]);
-    seconds("transfer faults: resource release on healthy nodes", slowest[0], LEASE.as_secs_f64());
-    seconds("transfer faults: resource release on the faulted node", slowest[1], LEASE.as_secs_f64());
+    eprintln!("{runs} runs: {counts:?}; max release time: healthy {:?}, faulted {:?}", slowest[0], slowest[1]);
+    check_duration("transfer faults: resource release on healthy nodes", slowest[0], LEASE_RELEASE_TARGET.as_secs_f64());
+    check_duration("transfer faults: resource release on the faulted node", slowest[1], LEASE_RELEASE_TARGET.as_secs_f64());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn xfr_06_killed_and_stopped_at_any_moment_of_a_transfer_leaves_nothing_behind() {
-    let net = Net::Near(Cluster::new().await);
-    faults(net, &[Fault::Killed, Fault::Stopped], 4).await;
+async fn kill_or_freeze_during_transfer_leaks_nothing() {
+    let topology = Topology::Loopback(Cluster::new().await);
+    run_fault_schedule(topology, &[Fault::Kill, Fault::Freeze], 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn xfr_06_killed_stopped_and_cut_off_at_any_moment_of_a_transfer_leaves_nothing_behind() {
-    let lab = Lab::new(3).await;
-    faults(Net::Far(lab), &[Fault::Cut, Fault::Stopped, Fault::Killed], 6).await;
+async fn partition_kill_or_freeze_during_transfer_leaks_nothing() {
+    let namespaces = NetworkCluster::new(3).await;
+    run_fault_schedule(Topology::Namespaces(namespaces), &[Fault::Partition, Fault::Freeze, Fault::Kill], 6).await;
 }

@@ -1,11 +1,15 @@
-//! Whole-system tests: real processes of the built program, real sockets, real signals.
+//! System tests that run the `starling` binary with real sockets and signals.
 //!
-//! Each test makes its own cluster in a temporary folder on free ports, and waits for states with a deadline, never
-//! for a time. `STARLING_TEST_BINARY` names the program to start (default: the one cargo built beside the tests),
-//! `STARLING_TEST_MODEL` the model (default: the one `make model` brings). Tests called `mesh_` put each node on a
-//! machine of its own, see [`support::network`]. A failed test prints the logs of its nodes; `STARLING_TEST_KEEP` keeps their folder,
-//! `STARLING_TEST_LOG_LEVEL` makes them say more. `STARLING_LONG=1` makes faults last as long as the targets ask.
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails right there")]
+//! Each test creates a cluster in a temporary directory and polls for conditions with a timeout.
+//! The `mesh_*` modules run nodes in network namespaces; see [`support::network`]. A failed test
+//! prints its nodes' logs.
+//!
+//! - `STARLING_TEST_BINARY`: binary under test (default: the one Cargo built).
+//! - `STARLING_TEST_MODEL`: model path (default: the one `make model` downloads).
+//! - `STARLING_TEST_KEEP`: keep the directory of a failed test.
+//! - `STARLING_TEST_LOG_LEVEL`: log level of the nodes.
+//! - `STARLING_LONG=1`: use full-length faults.
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod autoscaling;
 mod batch_admission;

@@ -1,59 +1,59 @@
-//! What is on the wire, and what a node with another key makes of it.
+//! Wire encryption and isolation of nodes with a different cluster key.
 
 use std::time::Duration;
 
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
-use crate::support::network::observer::settled;
-use crate::support::network::cluster::Lab;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
+use crate::support::network::observer::wait_until_ok;
+use crate::support::network::cluster::NetworkCluster;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mesh_no_name_is_readable_on_the_wire_and_a_stranger_changes_nothing() {
-    let lab = Lab::new(4).await;
-    lab.fabric.rules(|rules| rules.capture = true);
-    let g = lab.start(0, "heron-gateway", &[], &["--role", "router,gateway"]).await;
-    let w1 = lab.start(1, "egret-worker", &[0], &["--served-model-name", "ibis-model"]).await;
-    let mut w2 = lab.start(2, "stork-worker", &[0], &["--served-model-name", "ibis-model"]).await;
+async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
+    let net = NetworkCluster::new(4).await;
+    net.fabric.with_state(|state| state.capture = true);
+    let gateway = net.start(0, "heron-gateway", &[], &["--role", "router,gateway"]).await;
+    let w1 = net.start(1, "egret-worker", &[0], &["--served-model-name", "ibis-model"]).await;
+    let mut w2 = net.start(2, "stork-worker", &[0], &["--served-model-name", "ibis-model"]).await;
     let names = ["egret-worker", "heron-gateway", "stork-worker"];
-    let all = [&g, &w1, &w2];
-    settled("one cluster", PATIENCE, || lab.eyes.one_cluster(&all, &names)).await;
-    settled("all instances", PATIENCE, || lab.eyes.same_instances(&all, 4)).await;
+    let all = [&gateway, &w1, &w2];
+    wait_until_ok("membership converges", WAIT_TIMEOUT, || net.observer.check_membership(&all, &names)).await;
+    wait_until_ok("the directory converges", WAIT_TIMEOUT, || net.observer.check_instances(&all, 4)).await;
     for n in 0..4 {
-        let (status, body) = g.chat(&ask("ibis-model", &format!("{n} the secret cormorant"), 8)).await;
+        let (status, body) = gateway.chat(&chat_request("ibis-model", &format!("{n} the secret cormorant"), 8)).await;
         assert_eq!(status, 200, "{body}");
     }
-    let other = lab.cluster.path().join("other.key");
-    let made = lab.cluster.run(&["keys", "new", other.to_str().unwrap()]).await;
-    assert!(made.status.success());
-    let watch = lab.eyes.watch(&all, &names);
-    let args = ["--key-file", other.to_str().unwrap()];
-    let stranger: Node = lab.launch(3, "bittern-stranger", &[0, 1, 2], &args).ready().await;
-    let key = other.to_str().unwrap();
-    let told = async || {
-        let out = lab.run(3, &["nodes", "--json", "--node", &stranger.address, "--key-file", key]).await;
+    let other_key = net.cluster.path().join("other.key");
+    let keygen = net.cluster.run(&["keys", "new", other_key.to_str().unwrap()]).await;
+    assert!(keygen.status.success());
+    let watch = net.observer.watch(&all, &names);
+    let args = ["--key-file", other_key.to_str().unwrap()];
+    let outsider: Node = net.launch(3, "bittern-stranger", &[0, 1, 2], &args).ready().await;
+    let key = other_key.to_str().unwrap();
+    let check_isolated = async || {
+        let out = net.run(3, &["nodes", "--json", "--node", &outsider.address, "--key-file", key]).await;
         let text = String::from_utf8_lossy(&out.stdout).into_owned();
         let alone = text.contains("bittern-stranger") && !names.iter().any(|name| text.contains(name));
         if alone { Ok(()) } else { Err(text) }
     };
-    settled("the stranger knows itself alone", PATIENCE, told).await;
+    wait_until_ok("the outsider sees only itself", WAIT_TIMEOUT, check_isolated).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    settled("still alone", PATIENCE, told).await;
-    assert_eq!(watch.end(), [], "nobody was disturbed");
-    settled("nobody lists it", PATIENCE, || lab.eyes.one_cluster(&all, &names)).await;
+    wait_until_ok("the outsider stays isolated", WAIT_TIMEOUT, check_isolated).await;
+    assert_eq!(watch.finish(), [], "all members should stay alive");
+    wait_until_ok("no member lists the outsider", WAIT_TIMEOUT, || net.observer.check_membership(&all, &names)).await;
     w2.signal("TERM").await;
-    tokio::time::timeout(PATIENCE, w2.child.wait()).await.expect("it ends").unwrap();
-    let rest = [&g, &w1];
-    settled("its goodbye is heard", PATIENCE, || lab.eyes.one_cluster(&rest, &names[..2])).await;
-    let seen = lab.done();
-    assert!(seen.captured.len() > 50_000, "only {} bytes were captured", seen.captured.len());
+    tokio::time::timeout(WAIT_TIMEOUT, w2.child.wait()).await.expect("the process should exit").unwrap();
+    let remaining = [&gateway, &w1];
+    wait_until_ok("the graceful leave propagates", WAIT_TIMEOUT, || net.observer.check_membership(&remaining, &names[..2])).await;
+    let stats = net.finish();
+    assert!(stats.captured.len() > 50_000, "only {} bytes were captured", stats.captured.len());
     let secrets = ["heron", "egret", "stork", "ibis", "bittern", "cormorant", "worker-0", "gateway"];
     for secret in secrets {
-        let at = seen.captured.windows(secret.len()).position(|window| window.eq_ignore_ascii_case(secret.as_bytes()));
-        let around = at.map(|at| {
-            let around = &seen.captured[at.saturating_sub(40)..(at + 60).min(seen.captured.len())];
-            String::from_utf8_lossy(around).into_owned()
+        let offset = stats.captured.windows(secret.len()).position(|window| window.eq_ignore_ascii_case(secret.as_bytes()));
+        let context = offset.map(|offset| {
+            let context = &stats.captured[offset.saturating_sub(40)..(offset + 60).min(stats.captured.len())];
+            String::from_utf8_lossy(context).into_owned()
         });
-        assert_eq!(around, None, "{secret} can be read on the wire");
+        assert_eq!(context, None, "{secret} can be read on the wire");
     }
 }

@@ -1,162 +1,163 @@
-//! Nodes that come back: under their name, at another address, before their seed, all at once; targets B and C.
+//! Node restarts: at the same or a new address, before the seed, and all at once.
 
 use std::time::Duration;
 
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
-use crate::support::harness::until;
-use crate::support::network::observer::settled;
-use crate::support::network::observer::settled_for;
-use crate::support::network::measurements::seconds;
-use crate::support::network::cluster::Lab;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
+use crate::support::harness::wait_until;
+use crate::support::network::observer::wait_until_ok;
+use crate::support::network::observer::wait_until_stable;
+use crate::support::network::measurements::check_duration;
+use crate::support::network::cluster::NetworkCluster;
 
-const GATEWAY: &[&str] = &["--role", "router,gateway"];
-const HOLD: Duration = Duration::from_secs(2);
+const GATEWAY_ARGS: &[&str] = &["--role", "router,gateway"];
+const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
-/// A seed and two workers that see each other.
-async fn three(lab: &Lab) -> [Node; 3] {
+/// Starts a seed and two workers and waits for membership to converge.
+async fn start_nodes(net: &NetworkCluster) -> [Node; 3] {
     let nodes = [
-        lab.start(0, "seed", &[], GATEWAY).await,
-        lab.start(1, "w1", &[0], &[]).await,
-        lab.start(2, "w2", &[0], &[]).await,
+        net.start(0, "seed", &[], GATEWAY_ARGS).await,
+        net.start(1, "w1", &[0], &[]).await,
+        net.start(2, "w2", &[0], &[]).await,
     ];
     let all: Vec<&Node> = nodes.iter().collect();
-    settled("one cluster", PATIENCE, || lab.eyes.one_cluster(&all, &["seed", "w1", "w2"])).await;
+    wait_until_ok("membership converges", WAIT_TIMEOUT, || net.observer.check_membership(&all, &["seed", "w1", "w2"])).await;
     nodes
 }
 
-/// Whether these nodes see one alive at an address in a later life than `past`.
-async fn later_life(lab: &Lab, nodes: &[&Node], name: &str, address: &str, past: u64) -> Result<(), String> {
+/// Checks that all `nodes` see `name` alive at `address` with a newer incarnation.
+async fn check_rejoined(net: &NetworkCluster, nodes: &[&Node], name: &str, address: &str, old_incarnation: u64) -> Result<(), String> {
     for node in nodes {
-        let rows = lab.eyes.nodes(node).await.ok_or(format!("{} does not answer", node.name))?;
+        let rows = net.observer.nodes(node).await.ok_or(format!("{} does not respond", node.name))?;
         let found: Vec<_> = rows.iter().filter(|row| row.name == name).collect();
         let [row] = found[..] else { return Err(format!("{} lists {found:?}", node.name)) };
-        if row.state != "alive" || row.address != address || row.incarnation <= past {
+        if row.state != "alive" || row.address != address || row.incarnation <= old_incarnation {
             return Err(format!("{} sees {row:?}", node.name));
         }
     }
     Ok(())
 }
 
-async fn end(node: &mut Node) {
+async fn terminate(node: &mut Node) {
     node.signal("TERM").await;
-    let ended = tokio::time::timeout(PATIENCE, node.child.wait()).await.expect("it ends").unwrap();
-    assert_eq!(ended.code(), Some(0), "{}", node.tail());
+    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait()).await.expect("the process should exit").unwrap();
+    assert_eq!(exit_status.code(), Some(0), "{}", node.log_tail());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mesh_b_a_killed_node_started_again_is_alive_within_seconds() {
-    let lab = Lab::new(3).await;
-    let [seed, mut w1, w2] = three(&lab).await;
+async fn killed_node_rejoins_within_seconds() {
+    let net = NetworkCluster::new(3).await;
+    let [seed, mut w1, w2] = start_nodes(&net).await;
     w1.child.kill().await.unwrap();
-    let again = lab.launch(1, "w1", &[0], &[]);
-    let (rest, address) = ([&seed, &w2], lab.place(1).mesh());
-    let back = settled_for("alive again", PATIENCE, HOLD, || later_life(&lab, &rest, "w1", &address, 1)).await;
-    seconds("B: killed and started again at once, alive everywhere after its start", back, 3.0);
-    let again = again.ready().await;
-    settled("one cluster", PATIENCE, async || lab.eyes.one_cluster(&[&seed, &again, &w2], &["seed", "w1", "w2"]).await)
+    let restarted = net.launch(1, "w1", &[0], &[]);
+    let (observers, address) = ([&seed, &w2], net.host(1).mesh_address());
+    let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &address, 1)).await;
+    check_duration("rejoin after a kill and immediate restart", rejoin_time, 3.0);
+    let restarted = restarted.ready().await;
+    wait_until_ok("membership converges", WAIT_TIMEOUT, async || net.observer.check_membership(&[&seed, &restarted, &w2], &["seed", "w1", "w2"]).await)
         .await;
-    lab.done();
+    net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mesh_b_a_node_started_again_after_it_was_declared_down_is_alive_within_seconds() {
-    let lab = Lab::new(3).await;
-    let [seed, mut w1, w2] = three(&lab).await;
+async fn node_marked_down_rejoins_within_seconds() {
+    let net = NetworkCluster::new(3).await;
+    let [seed, mut w1, w2] = start_nodes(&net).await;
     w1.child.kill().await.unwrap();
-    let (rest, address) = ([&seed, &w2], lab.place(1).mesh());
-    settled("down", PATIENCE, || lab.eyes.one_cluster(&rest, &["seed", "w2"])).await;
-    let again = lab.launch(1, "w1", &[0], &[]);
-    let back = settled_for("alive again", PATIENCE, HOLD, || later_life(&lab, &rest, "w1", &address, 1)).await;
-    seconds("B: killed, declared down, started again, alive everywhere after its start", back, 3.0);
-    again.ready().await;
-    lab.done();
+    let (observers, address) = ([&seed, &w2], net.host(1).mesh_address());
+    wait_until_ok("the killed node is marked down", WAIT_TIMEOUT, || net.observer.check_membership(&observers, &["seed", "w2"])).await;
+    let restarted = net.launch(1, "w1", &[0], &[]);
+    let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &address, 1)).await;
+    check_duration("rejoin after being marked down", rejoin_time, 3.0);
+    restarted.ready().await;
+    net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mesh_c_a_node_started_before_its_seed_joins_when_the_seed_is_there() {
-    let lab = Lab::new(2).await;
-    let early = lab.start(1, "early", &[0], &[]).await;
-    // Long enough that tries are as rare as they become.
-    tokio::time::sleep(crate::support::network::measurements::lasting(6, 60)).await;
-    let seed = lab.start(0, "seed", &[], GATEWAY).await;
+async fn node_started_before_its_seed_joins_once_the_seed_is_up() {
+    let net = NetworkCluster::new(2).await;
+    let early = net.start(1, "early", &[0], &[]).await;
+    // Let the join backoff reach its maximum.
+    tokio::time::sleep(crate::support::network::measurements::fault_duration(6, 60)).await;
+    let seed = net.start(0, "seed", &[], GATEWAY_ARGS).await;
     let all = [&early, &seed];
-    let joined = settled_for("joined", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &["early", "seed"])).await;
-    seconds("C: the seed is ready, a waiting node has joined after", joined, 3.0);
-    let served = async || seed.chat(&ask(&early.model, "hello", 4)).await.0 == 200;
-    until("it serves", PATIENCE, served).await;
-    lab.done();
+    let join_time = wait_until_stable("joined", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &["early", "seed"])).await;
+    check_duration("join after a late seed is ready", join_time, 3.0);
+    let served = async || seed.chat(&chat_request(&early.model, "hello", 4)).await.0 == 200;
+    wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
+    net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mem_05_mesh_the_same_name_from_a_new_address_wins_within_seconds() {
-    let lab = Lab::new(4).await;
-    let [seed, mut w1, w2] = three(&lab).await;
-    let rest = [&seed, &w2];
+async fn node_rejoins_from_a_new_address_within_seconds() {
+    let net = NetworkCluster::new(4).await;
+    let [seed, mut w1, w2] = start_nodes(&net).await;
+    let observers = [&seed, &w2];
     w1.child.kill().await.unwrap();
-    let moved = format!("{}:7777", lab.place(1).ip);
-    let launched = lab.launch(1, "w1", &[0], &["--bind", &moved]);
-    let back = settled_for("another port", PATIENCE, HOLD, || later_life(&lab, &rest, "w1", &moved, 1)).await;
-    seconds("killed, started at once on another port, alive everywhere after its start", back, 5.0);
+    let new_port_address = format!("{}:7777", net.host(1).ip);
+    let launched = net.launch(1, "w1", &[0], &["--bind", &new_port_address]);
+    let rejoin_time = wait_until_stable("the node rejoins on a new port", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &new_port_address, 1)).await;
+    check_duration("rejoin on a new port after a kill", rejoin_time, 5.0);
     let mut w1 = launched.ready().await;
-    end(&mut w1).await;
-    let elsewhere = lab.place(3).mesh();
-    let launched = lab.launch(3, "w1", &[0], &[]);
-    let back = settled_for("another machine", PATIENCE, HOLD, || later_life(&lab, &rest, "w1", &elsewhere, 2)).await;
-    seconds("ended, started at once on another machine, alive everywhere after its start", back, 5.0);
+    terminate(&mut w1).await;
+    let new_host_address = net.host(3).mesh_address();
+    let launched = net.launch(3, "w1", &[0], &[]);
+    let rejoin_time = wait_until_stable("the node rejoins on a new host", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &new_host_address, 2)).await;
+    check_duration("rejoin on a new host after a graceful leave", rejoin_time, 5.0);
     let mut w1 = launched.ready().await;
     w1.child.kill().await.unwrap();
-    let home = lab.place(1).mesh();
-    let launched = lab.launch(1, "w1", &[0], &[]);
-    let back = settled_for("back on the first", PATIENCE, HOLD, || later_life(&lab, &rest, "w1", &home, 3)).await;
-    seconds("killed, started at once on the first machine, alive everywhere after its start", back, 5.0);
+    let original_address = net.host(1).mesh_address();
+    let launched = net.launch(1, "w1", &[0], &[]);
+    let rejoin_time = wait_until_stable("the node rejoins on the original host", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &original_address, 3)).await;
+    check_duration("rejoin on the original host after a kill", rejoin_time, 5.0);
     let w1 = launched.ready().await;
-    settled("one cluster", PATIENCE, async || lab.eyes.one_cluster(&[&seed, &w1, &w2], &["seed", "w1", "w2"]).await)
+    wait_until_ok("membership converges", WAIT_TIMEOUT, async || net.observer.check_membership(&[&seed, &w1, &w2], &["seed", "w1", "w2"]).await)
         .await;
-    let served = async || seed.chat(&ask(&w1.model, "hello", 4)).await.0 == 200;
-    until("it serves", PATIENCE, served).await;
-    lab.done();
+    let served = async || seed.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
+    wait_until("the worker is serving", WAIT_TIMEOUT, served).await;
+    net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mem_06_mesh_a_new_name_at_an_old_address_replaces_the_old_one() {
-    let lab = Lab::new(3).await;
-    let [seed, mut w1, w2] = three(&lab).await;
+async fn new_name_at_an_old_address_replaces_the_old_member() {
+    let net = NetworkCluster::new(3).await;
+    let [seed, mut w1, w2] = start_nodes(&net).await;
     w1.child.kill().await.unwrap();
-    let renamed = lab.start(1, "other", &[0], &[]).await;
+    let renamed = net.start(1, "other", &[0], &[]).await;
     let all = [&seed, &renamed, &w2];
     let names = ["other", "seed", "w2"];
-    let took = settled_for("one entry", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &names)).await;
-    seconds("a new name at an old address: one entry, the old name down after", took, 5.0);
-    lab.done();
+    let elapsed = wait_until_stable("the new member replaces the old one", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &names)).await;
+    check_duration("replacement of a member at the same address", elapsed, 5.0);
+    net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mem_16_mesh_a_node_that_left_joins_again_at_once() {
-    let lab = Lab::new(3).await;
-    let [seed, mut w1, w2] = three(&lab).await;
-    for past in 1..4 {
-        end(&mut w1).await;
-        let (rest, address) = ([&seed, &w2], lab.place(1).mesh());
-        let launched = lab.launch(1, "w1", &[0], &[]);
-        let hold = Duration::from_secs(1);
-        let back = settled_for("alive", PATIENCE, hold, || later_life(&lab, &rest, "w1", &address, past)).await;
-        seconds("left and started again, alive everywhere after its start", back, 3.0);
+async fn node_rejoins_immediately_after_graceful_leave() {
+    let net = NetworkCluster::new(3).await;
+    let [seed, mut w1, w2] = start_nodes(&net).await;
+    for old_incarnation in 1..4 {
+        terminate(&mut w1).await;
+        let (observers, address) = ([&seed, &w2], net.host(1).mesh_address());
+        let launched = net.launch(1, "w1", &[0], &[]);
+        let stable_period = Duration::from_secs(1);
+        let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, stable_period, || check_rejoined(&net, &observers, "w1", &address, old_incarnation)).await;
+        check_duration("rejoin after a graceful leave", rejoin_time, 3.0);
         w1 = launched.ready().await;
     }
-    lab.done();
+    net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mesh_twenty_nodes_restarted_at_once_find_each_other() {
+async fn twenty_nodes_converge_after_simultaneous_restart() {
     const COUNT: usize = 20;
-    let lab = Lab::new(COUNT).await;
+    let net = NetworkCluster::new(COUNT).await;
     let names: Vec<String> = (0..COUNT).map(|n| format!("n{n:02}")).collect();
-    // Seeds that name each other and nobody first: each node is given three of them.
-    let start = |place: usize| {
-        let role: &[&str] = if place < 3 { GATEWAY } else { &["--role", "worker"] };
-        lab.launch(place, &names[place], &[0, 1, 2], role)
+    // There is no bootstrap node: all nodes, including the seeds, join through the same three
+    // seeds.
+    let start = |host: usize| {
+        let role: &[&str] = if host < 3 { GATEWAY_ARGS } else { &["--role", "worker"] };
+        net.launch(host, &names[host], &[0, 1, 2], role)
     };
     let all_ready = async || {
         let launched: Vec<_> = (0..COUNT).map(start).collect();
@@ -165,8 +166,8 @@ async fn mesh_twenty_nodes_restarted_at_once_find_each_other() {
     let expected: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut nodes = all_ready().await;
     let all: Vec<&Node> = nodes.iter().collect();
-    let took = settled_for("the first start", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &expected)).await;
-    seconds("20 nodes started at once see each other after the last is ready", took, 10.0);
+    let elapsed = wait_until_stable("membership converges", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &expected)).await;
+    check_duration("convergence of 20 nodes after a simultaneous start", elapsed, 10.0);
     for node in &mut nodes {
         node.child.start_kill().unwrap();
     }
@@ -175,8 +176,8 @@ async fn mesh_twenty_nodes_restarted_at_once_find_each_other() {
     }
     let nodes = all_ready().await;
     let all: Vec<&Node> = nodes.iter().collect();
-    let took = settled_for("all restarted", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &expected)).await;
-    seconds("20 nodes killed and started again at once see each other after the last is ready", took, 10.0);
-    settled("every instance once", PATIENCE, || lab.eyes.same_instances(&all, COUNT - 3 + 6)).await;
-    lab.done();
+    let elapsed = wait_until_stable("membership converges after the restart", WAIT_TIMEOUT, STABLE_PERIOD, || net.observer.check_membership(&all, &expected)).await;
+    check_duration("convergence of 20 nodes after a simultaneous restart", elapsed, 10.0);
+    wait_until_ok("the directory converges", WAIT_TIMEOUT, || net.observer.check_instances(&all, COUNT - 3 + 6)).await;
+    net.finish();
 }

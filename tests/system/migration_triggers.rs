@@ -1,5 +1,5 @@
-//! Running requests that leave a worker of another process: one that became much slower than others, one whose role changes.
-//! The texts are those of requests that nothing disturbed, and no token is computed twice.
+//! Migration triggered by a slow worker or a role change. Outputs must match the baseline, with no
+//! recomputation.
 
 use std::time::Duration;
 
@@ -8,130 +8,128 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::support::harness::Cluster;
-use crate::support::harness::Events;
+use crate::support::harness::SseStream;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::Told;
-use crate::support::harness::ask_long;
-use crate::support::harness::until;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::StreamOutput;
+use crate::support::harness::fixed_length_request;
+use crate::support::harness::wait_until;
 
 const STREAMS: usize = 8;
-/// Long beside what a slow worker takes before it is left: 600 steps of 0.14 s.
-const TOKENS: u32 = 600;
-/// Long beside what a role's change takes on a busy machine: 10 s and more.
-const TOKENS_OF_ROLES: u32 = 1_500;
+/// At 0.14 s per step, far longer than detecting a slow worker takes.
+const SLOW_WORKER_TOKENS: u32 = 600;
+/// Streams for at least 10 s, which outlasts a role change on a busy machine.
+const ROLE_CHANGE_TOKENS: u32 = 1_500;
 
-/// A front node, and two nodes with a simulated worker each.
-struct Three {
+/// A frontend and two nodes with one simulated worker each.
+struct Fixture {
     cluster: Cluster,
-    front: Node,
+    frontend: Node,
     workers: [Node; 2],
-    /// Of each answer.
-    tokens: u32,
+    output_tokens: u32,
 }
 
-impl Three {
-    async fn start(tokens: u32) -> Self {
+impl Fixture {
+    async fn start(output_tokens: u32) -> Self {
         let cluster = Cluster::new().await;
-        let mut front = cluster.up("front", &["--role", "router,gateway"]).await;
+        let mut frontend = cluster.up("front", &["--role", "router,gateway"]).await;
         let args = ["--role", "worker", "--http", "127.0.0.1:0", "--workers", "1"];
-        let one = cluster.join("one", &[&front.address], &args).await;
-        let two = cluster.join("two", &[&front.address], &args).await;
+        let one = cluster.join("one", &[&frontend.address], &args).await;
+        let two = cluster.join("two", &[&frontend.address], &args).await;
         for node in [&one, &two] {
-            until("it serves", PATIENCE, async || cluster.serving_workers(&node.name, &front).await == 1).await;
+            wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers(&node.name, &frontend).await == 1).await;
         }
-        front.model.clone_from(&one.model);
-        Self { cluster, front, workers: [one, two], tokens }
+        frontend.model.clone_from(&one.model);
+        Self { cluster, frontend, workers: [one, two], output_tokens }
     }
 
-    /// Runs a verb at the front node.
-    async fn verb(&self, words: &[&str]) {
-        let key = self.cluster.key();
-        let mut all = words.to_vec();
-        all.extend(["--node", &self.front.address, "--key-file", key.to_str().unwrap()]);
-        let out = self.cluster.run(&all).await;
-        assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));
+    async fn run_cli(&self, args: &[&str]) {
+        let key = self.cluster.key_path();
+        let mut command = args.to_vec();
+        command.extend(["--node", &self.frontend.address, "--key-file", key.to_str().unwrap()]);
+        let out = self.cluster.run(&command).await;
+        assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
     }
 
-    fn chat(&self, kind: usize, salt: &str) -> Value {
-        let mut body = ask_long(&self.front.model, &format!("{kind}: tell a story of the sea"), self.tokens);
+    fn story_request(&self, index: usize, salt: &str) -> Value {
+        let mut body = fixed_length_request(&self.frontend.model, &format!("{index}: tell a story of the sea"), self.output_tokens);
         body["cache_salt"] = salt.into();
         body
     }
 
-    /// Answers that nothing disturbs.
-    async fn whole(&self) -> Vec<Told> {
-        join_all((0..STREAMS).map(async |kind| self.front.stream(&self.chat(kind, "whole")).await.rest().await)).await
+    /// Returns the outputs without migration.
+    async fn baseline(&self) -> Vec<StreamOutput> {
+        join_all((0..STREAMS).map(async |index| self.frontend.stream(&self.story_request(index, "whole")).await.read_to_end().await)).await
     }
 
-    /// Answers that have begun, some at each worker: a busy machine makes one look slow, and it gets nobody. Then once more.
-    async fn begin(&self) -> Vec<(String, Events)> {
-        for turn in 0..5 {
-            let salt = format!("moved {turn}");
-            let begin = async |kind| {
-                let mut stream = self.front.stream(&self.chat(kind, &salt)).await;
+    /// Starts streams on both workers. Retries because the router may avoid a worker that appears
+    /// slow on a busy machine.
+    async fn start_streams(&self) -> Vec<(String, SseStream)> {
+        for attempt in 0..5 {
+            let salt = format!("moved {attempt}");
+            let start_stream = async |index| {
+                let mut stream = self.frontend.stream(&self.story_request(index, &salt)).await;
                 (stream.first_text().await, stream)
             };
-            let streams = join_all((0..STREAMS).map(begin)).await;
+            let streams = join_all((0..STREAMS).map(start_stream)).await;
             let [one, two] = &self.workers;
-            let both = async || self.running(one).await > 1.0 && self.running(two).await > 1.0;
-            if timeout(Duration::from_secs(2), until("they have work", PATIENCE, both)).await.is_ok() {
+            let both_busy = async || self.running_sequences(one).await > 1.0 && self.running_sequences(two).await > 1.0;
+            if timeout(Duration::from_secs(2), wait_until("both workers are busy", WAIT_TIMEOUT, both_busy)).await.is_ok() {
                 return streams;
             }
-            join_all(streams.into_iter().map(async |(_, stream)| stream.rest().await)).await;
+            join_all(streams.into_iter().map(async |(_, stream)| stream.read_to_end().await)).await;
         }
-        panic!("one of the workers was never given two of {STREAMS}");
+        panic!("one worker never received at least 2 of {STREAMS} streams");
     }
 
-    async fn running(&self, node: &Node) -> f64 {
+    async fn running_sequences(&self, node: &Node) -> f64 {
         node.metric("starling_worker_sequences_running", "").await
     }
 
-    async fn moved(&self) -> f64 {
-        self.front.metric("starling_gateway_migrations_total", "outcome=\"migrated\"").await
+    async fn migration_count(&self) -> f64 {
+        self.frontend.metric("starling_gateway_migrations_total", "outcome=\"migrated\"").await
     }
 
-    /// Reads the answers to their ends: all of them are whole, and nothing is left behind.
-    async fn end(&self, streams: Vec<(String, Events)>, whole: &[Told]) {
-        let told = join_all(streams.into_iter().map(async |(first, stream)| (first, stream.rest().await))).await;
-        for ((first, told), whole) in told.iter().zip(whole) {
-            assert!(told.done && told.error.is_none(), "{told:?}");
-            assert_eq!((format!("{first}{}", told.text), &told.finish), (whole.text.clone(), &whole.finish));
+    /// Asserts that the outputs match `baseline` and that nothing was recomputed or leaked.
+    async fn assert_streams_complete(&self, streams: Vec<(String, SseStream)>, baseline: &[StreamOutput]) {
+        let outputs = join_all(streams.into_iter().map(async |(first, stream)| (first, stream.read_to_end().await))).await;
+        for ((first, output), baseline) in outputs.iter().zip(baseline) {
+            assert!(output.done && output.error.is_none(), "{output:?}");
+            assert_eq!((format!("{first}{}", output.text), &output.finish_reason), (baseline.text.clone(), &baseline.finish_reason));
         }
         for node in &self.workers {
             assert_eq!(node.metric("starling_worker_tokens_recomputed_total", "").await, 0.0, "{}", node.name);
             for name in ["starling_worker_kv_blocks_pinned", "starling_transfer_leases_open"] {
-                let at_rest = async || node.metric(name, "").await == 0.0;
-                until(name, PATIENCE, at_rest).await;
+                let is_zero = async || node.metric(name, "").await == 0.0;
+                wait_until(name, WAIT_TIMEOUT, is_zero).await;
             }
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn running_requests_leave_a_worker_that_became_much_slower_than_another() {
-    let three = Three::start(TOKENS).await;
-    let whole = three.whole().await;
-    let streams = three.begin().await;
-    let asked = async || three.front.metric("starling_router_rebalanced_total", "").await;
-    // Twenty times as slow: far from the factor of two that makes requests leave, also where a busy machine slows the other one.
-    three.verb(&["fault", "one/0", "slow=20"]).await;
-    until("two went elsewhere", PATIENCE, async || three.moved().await >= 2.0).await;
-    assert!(asked().await >= 2.0, "their shard asked them to");
-    three.verb(&["fault", "one/0", "none"]).await;
-    three.end(streams, &whole).await;
+async fn requests_migrate_off_a_slow_worker() {
+    let fixture = Fixture::start(SLOW_WORKER_TOKENS).await;
+    let baseline = fixture.baseline().await;
+    let streams = fixture.start_streams().await;
+    let rebalance_count = async || fixture.frontend.metric("starling_router_rebalanced_total", "").await;
+    // 20x stays well above the 2x migration threshold even if the machine slows the other worker.
+    fixture.run_cli(&["fault", "one/0", "slow=20"]).await;
+    wait_until("two requests migrate", WAIT_TIMEOUT, async || fixture.migration_count().await >= 2.0).await;
+    assert!(rebalance_count().await >= 2.0, "the router should have triggered the migrations");
+    fixture.run_cli(&["fault", "one/0", "none"]).await;
+    fixture.assert_streams_complete(streams, &baseline).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn running_requests_leave_a_worker_whose_role_changes_under_load() {
-    let three = Three::start(TOKENS_OF_ROLES).await;
-    let whole = three.whole().await;
-    let streams = three.begin().await;
-    let there = three.running(&three.workers[0]).await;
-    three.verb(&["role", "one/0", "prefill"]).await;
-    until("it answers nobody", PATIENCE, async || three.running(&three.workers[0]).await == 0.0).await;
-    assert!(three.moved().await > 0.0, "{there} ran there");
-    // New ones are answered by the other one, and by both when it may again.
-    three.verb(&["role", "one/0", "both"]).await;
-    three.end(streams, &whole).await;
+async fn requests_migrate_when_worker_role_changes() {
+    let fixture = Fixture::start(ROLE_CHANGE_TOKENS).await;
+    let baseline = fixture.baseline().await;
+    let streams = fixture.start_streams().await;
+    let running_before = fixture.running_sequences(&fixture.workers[0]).await;
+    fixture.run_cli(&["role", "one/0", "prefill"]).await;
+    wait_until("the prefill worker has no running sequences", WAIT_TIMEOUT, async || fixture.running_sequences(&fixture.workers[0]).await == 0.0).await;
+    assert!(fixture.migration_count().await > 0.0, "none of {running_before} running requests migrated");
+    fixture.run_cli(&["role", "one/0", "both"]).await;
+    fixture.assert_streams_complete(streams, &baseline).await;
 }

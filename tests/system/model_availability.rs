@@ -1,59 +1,59 @@
-//! What is listed and what is known when workers are gone, or out of reach.
+//! The model list and the KV index when workers die or links break.
 
 use serde_json::Value;
 
 use crate::support::harness::Cluster;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
 use crate::support::harness::client;
-use crate::support::harness::until;
+use crate::support::harness::wait_until;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ded_05_models_are_listed_from_what_the_gateway_knows() {
+async fn model_stays_listed_when_one_worker_dies() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let mut first = cluster.join("w1", &[&gateway.address], &["--served-model-name", "model"]).await;
     let second = cluster.join("w2", &[&gateway.address], &["--served-model-name", "model"]).await;
-    let both =
+    let both_serving =
         async || cluster.serving_workers("w1", &gateway).await + cluster.serving_workers("w2", &gateway).await == 2;
-    until("both workers serve", PATIENCE, both).await;
+    wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
     let listed = async || {
-        let response = client().get(gateway.url("/v1/models")).send().await.expect("the gateway answers");
+        let response = client().get(gateway.url("/v1/models")).send().await.expect("the gateway should respond");
         assert_eq!(response.status(), 200);
         let list: Value = response.json().await.expect("JSON");
         list["data"].as_array().expect("a list").iter().map(|model| model["id"].to_string()).collect::<Vec<_>>()
     };
-    first.child.kill().await.expect("it runs");
-    // While nobody knows of it yet, and afterwards.
-    let gone = async || {
+    first.child.kill().await.expect("the worker should be running");
+    // The model must be listed both before and after the failure is detected.
+    let removed = async || {
         assert_eq!(listed().await, ["\"model\""]);
-        !cluster.lists("w1", &gateway).await
+        !cluster.lists_instances_of("w1", &gateway).await
     };
-    until("the dead one leaves the tables", PATIENCE, gone).await;
+    wait_until("the dead worker is removed from the directory", WAIT_TIMEOUT, removed).await;
     assert_eq!(listed().await, ["\"model\""]);
     drop(second);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idx_05_a_link_that_breaks_costs_no_inventory() {
+async fn link_failure_does_not_trigger_index_resync() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let worker = cluster.join("w1", &[&gateway.address], &[]).await;
-    until("it serves", PATIENCE, async || cluster.serving_workers("w1", &gateway).await == 1).await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w1", &gateway).await == 1).await;
     let blocks = async || gateway.metric("starling_index_blocks", "").await;
-    let asked = async |about: &str| {
-        let prompt = about.repeat(20);
-        let served = async || gateway.chat(&ask(&worker.model, &prompt, 2)).await.0 == 200;
-        until("it answers", PATIENCE, served).await;
+    let send_request = async |topic: &str| {
+        let prompt = topic.repeat(20);
+        let served = async || gateway.chat(&chat_request(&worker.model, &prompt, 2)).await.0 == 200;
+        wait_until("the request succeeds", WAIT_TIMEOUT, served).await;
     };
-    asked("the sea and the moon ").await;
-    until("its blocks are known", PATIENCE, async || blocks().await > 0.0).await;
-    let (before, inventories) = (blocks().await, gateway.metric("starling_index_resyncs_total", "").await);
-    let key = cluster.key();
+    send_request("the sea and the moon ").await;
+    wait_until("the blocks are indexed", WAIT_TIMEOUT, async || blocks().await > 0.0).await;
+    let (before, resyncs) = (blocks().await, gateway.metric("starling_index_resyncs_total", "").await);
+    let key = cluster.key_path();
     let args = ["debug", "panic", "links/w1", "--node", &gateway.address, "--key-file", key.to_str().unwrap()];
     let out = cluster.run(&args).await;
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    asked("a mountain far away from both ").await;
-    until("the stream goes on", PATIENCE, async || blocks().await > before).await;
-    assert_eq!(gateway.metric("starling_index_resyncs_total", "").await, inventories);
+    send_request("a mountain far away from both ").await;
+    wait_until("the KV event stream resumes", WAIT_TIMEOUT, async || blocks().await > before).await;
+    assert_eq!(gateway.metric("starling_index_resyncs_total", "").await, resyncs);
 }

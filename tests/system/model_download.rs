@@ -1,4 +1,4 @@
-//! Models by their name on the Hugging Face hub: fetched from the real one, served from the cache without it.
+//! Downloading models from the Hugging Face Hub and serving them offline from the cache.
 
 use std::path::PathBuf;
 
@@ -6,11 +6,11 @@ use starling::config::DEFAULT_MODEL;
 use tokio::process::Command;
 
 use crate::support::harness::Cluster;
-use crate::support::harness::ask;
-use crate::support::harness::model;
+use crate::support::harness::chat_request;
+use crate::support::harness::model_path;
 
-/// What the hub's own tools are told on this machine, for a command whose environment was emptied.
-fn as_told(command: &mut Command) -> &mut Command {
+/// Passes the Hub, TLS and proxy variables to a command whose environment was cleared.
+fn inherit_hub_env(command: &mut Command) -> &mut Command {
     command.envs(std::env::vars_os().filter(|(name, _)| {
         let name = name.to_string_lossy();
         name.starts_with("HF_") || name.starts_with("SSL_CERT_") || name.to_lowercase().ends_with("_proxy")
@@ -18,10 +18,10 @@ fn as_told(command: &mut Command) -> &mut Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_brings_the_publishers_tokenizer_from_the_hub() {
+async fn fetch_for_remote_engine_downloads_tokenizer_without_weights() {
     let cluster = Cluster::new().await;
     let mut command = cluster.command(&["fetch", "--engine", "vllm", DEFAULT_MODEL]);
-    let out = as_told(&mut command)
+    let out = inherit_hub_env(&mut command)
         .env("HF_HOME", cluster.path().join("hf"))
         .env_remove("HF_HUB_CACHE")
         .output()
@@ -29,21 +29,21 @@ async fn a_name_brings_the_publishers_tokenizer_from_the_hub() {
         .unwrap();
     let error = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.success(), "{error}");
-    let folder = PathBuf::from(String::from_utf8(out.stdout).unwrap().trim());
-    assert!(folder.starts_with(cluster.path()) && folder.join("tokenizer.json").exists(), "{}", folder.display());
-    assert!(!folder.join("model.safetensors").exists(), "no weights for an engine that does not read them");
+    let dir = PathBuf::from(String::from_utf8(out.stdout).unwrap().trim());
+    assert!(dir.starts_with(cluster.path()) && dir.join("tokenizer.json").exists(), "{}", dir.display());
+    assert!(!dir.join("model.safetensors").exists(), "no weights for an engine that does not read them");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_model_in_the_cache_is_served_under_its_name_without_the_hub() {
-    let folder = model();
-    let cache = folder.ancestors().find(|folder| folder.join("models--HuggingFaceTB--SmolLM2-135M-Instruct").exists());
+async fn cached_model_is_served_offline() {
+    let dir = model_path();
+    let cache = dir.ancestors().find(|dir| dir.join("models--HuggingFaceTB--SmolLM2-135M-Instruct").exists());
     let cache = cache.expect("STARLING_TEST_MODEL must be the default model in a hub cache");
     let cluster = Cluster::new().await;
     let args =
         ["--engine", "embedded", "--workers", "1", "--model", DEFAULT_MODEL, "--hub-endpoint", "http://127.0.0.1:1"];
     let node = cluster.up("one", &[&args[..], &["--download-dir", cache.to_str().unwrap()]].concat()).await;
     assert_eq!(node.model, DEFAULT_MODEL);
-    let (status, body) = node.chat(&ask(DEFAULT_MODEL, "Say hello.", 8)).await;
+    let (status, body) = node.chat(&chat_request(DEFAULT_MODEL, "Say hello.", 8)).await;
     assert_eq!(status, 200, "{body}");
 }

@@ -9,13 +9,13 @@ use serde_json::Value;
 use serde_json::json;
 
 use crate::batch_admission::fast_node;
-use crate::support::fake_engine::Foreign;
+use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
+use crate::support::harness::WAIT_TIMEOUT;
 use crate::support::harness::client;
-use crate::support::harness::model;
-use crate::support::harness::until;
+use crate::support::harness::model_path;
+use crate::support::harness::wait_until;
 
 fn key_file(cluster: &Cluster, lines: &[&str]) -> String {
     let path = cluster.path().join("api-keys");
@@ -58,9 +58,9 @@ async fn prefix_cache_is_shared_only_within_a_tenant_or_cache_group() {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation() {
     let cluster = Cluster::new().await;
-    let server = Foreign::start();
+    let server = FakeEngine::start();
     let keys = key_file(&cluster, &["test-key-1 tenant=a", "test-key-2 tenant=b cache-group=public"]);
-    let model = model();
+    let model = model_path();
     let engine = ["--engine", "openai", "--engine-url", &server.url(), "--model", model.to_str().unwrap()];
     let node = cluster.up("a", &[&engine[..], &["--api-keys-file", &keys]].concat()).await;
     let reply = complete(&node, "test-key-1").await;
@@ -102,9 +102,9 @@ async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
     symlink("..data/keys", root.join("keys")).unwrap();
     let node = cluster.up("a", &["--api-keys-file", root.join("keys").to_str().unwrap()]).await;
     node.signal("HUP").await;
-    until("SIGHUP reloads", PATIENCE, async || node.tail().contains("reloaded API keys")).await;
+    wait_until("SIGHUP reloads", WAIT_TIMEOUT, async || node.log_tail().contains("reloaded API keys")).await;
     publish("v2", Some("secret-new"));
-    until("the new key works", PATIENCE, async || accepts(&node, "secret-new").await).await;
+    wait_until("the new key works", WAIT_TIMEOUT, async || accepts(&node, "secret-new").await).await;
     for (content, reason) in [
         (Some("secret-old secret-typo"), "line 1"),
         (Some("secret-old weight=0"), "key number 1"),
@@ -113,9 +113,9 @@ async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
     ] {
         publish(reason, content);
         node.signal("HUP").await;
-        until(reason, PATIENCE, async || node.tail().contains(reason)).await;
+        wait_until(reason, WAIT_TIMEOUT, async || node.log_tail().contains(reason)).await;
         assert!(accepts(&node, "secret-new").await && !accepts(&node, "secret-old").await);
-        assert!(!node.tail().contains("secret-"));
+        assert!(!node.log_tail().contains("secret-"));
     }
 }
 

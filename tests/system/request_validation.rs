@@ -1,4 +1,4 @@
-//! Forty malformed requests: each gets a 4xx with the OpenAI envelope and the field's name, and the node lives.
+//! Malformed requests get a 4xx OpenAI error that names the field, and the node keeps serving.
 
 use serde_json::Value;
 use serde_json::json;
@@ -8,13 +8,13 @@ use tokio::net::TcpStream;
 
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::ask;
+use crate::support::harness::chat_request;
 use crate::support::harness::post;
 
-/// (what is wrong, the body, the field that the answer must name)
-fn chats(model: &str) -> Vec<(&'static str, Value, &'static str)> {
+/// Returns `(description, body, field that the error must name)` for each case.
+fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)> {
     let with = |field: &str, value: Value| {
-        let mut body = ask(model, "hi", 4);
+        let mut body = chat_request(model, "hi", 4);
         body[field] = value;
         body
     };
@@ -63,54 +63,54 @@ fn chats(model: &str) -> Vec<(&'static str, Value, &'static str)> {
     ]
 }
 
-/// Sends raw bytes as the body of a chat; status and parsed body.
-async fn raw(node: &Node, head: &str, body: &[u8]) -> (u16, Value) {
-    let (mut from, mut to) = TcpStream::connect(&node.http).await.unwrap().into_split();
-    // Both at once: the server may answer and close before it has read all of a body that is too large.
+/// Sends a raw HTTP request and returns the status and parsed body.
+async fn send_raw(node: &Node, head: &str, body: &[u8]) -> (u16, Value) {
+    let (mut reader, mut writer) = TcpStream::connect(&node.http).await.unwrap().into_split();
+    // Read while writing: the server may respond and close before consuming an oversized body.
     let write = async {
-        to.write_all(head.as_bytes()).await?;
-        to.write_all(body).await
+        writer.write_all(head.as_bytes()).await?;
+        writer.write_all(body).await
     };
-    let mut answer = Vec::new();
-    let (written, read) = tokio::join!(write, from.read_to_end(&mut answer));
+    let mut response = Vec::new();
+    let (written, read) = tokio::join!(write, reader.read_to_end(&mut response));
     if let Err(error) = written.and(read) {
-        eprintln!("the server closed early, after {} bytes of its answer: {error}", answer.len());
+        eprintln!("server closed the connection after {} response bytes: {error}", response.len());
     }
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-    let start = answer.find("\r\n\r\n").map_or(answer.len(), |at| at + 4);
-    let json = answer[start..].find('{').map_or("", |at| &answer[start + at..]);
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let status = response.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
+    let start = response.find("\r\n\r\n").map_or(response.len(), |offset| offset + 4);
+    let json = response[start..].find('{').map_or("", |offset| &response[start + offset..]);
     let json = json.rfind('}').map_or("", |end| &json[..=end]);
-    (status, serde_json::from_str(json).unwrap_or(Value::String(answer)))
+    (status, serde_json::from_str(json).unwrap_or(Value::String(response)))
 }
 
-fn head(length: usize) -> String {
+fn request_head(length: usize) -> String {
     format!(
         "POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n"
     )
 }
 
 /// A 4xx with `error.message`, `error.type`, `error.param`, `error.code`.
-fn check(what: &str, status: u16, body: &Value, field: Option<&str>) {
-    assert!((400..500).contains(&status), "{what}: status {status}: {body}");
+fn assert_client_error(description: &str, status: u16, body: &Value, field: Option<&str>) {
+    assert!((400..500).contains(&status), "{description}: status {status}: {body}");
     let error = &body["error"];
-    assert!(error["message"].as_str().is_some_and(|m| !m.is_empty()), "{what}: no message: {body}");
-    assert!(error["type"].is_string(), "{what}: no type: {body}");
-    assert!(error.get("param").is_some() && error.get("code").is_some(), "{what}: envelope is not whole: {body}");
+    assert!(error["message"].as_str().is_some_and(|m| !m.is_empty()), "{description}: no message: {body}");
+    assert!(error["type"].is_string(), "{description}: no type: {body}");
+    assert!(error.get("param").is_some() && error.get("code").is_some(), "{description}: incomplete error object: {body}");
     if let Some(field) = field {
-        let named = error["param"].as_str().unwrap_or_default();
-        assert!(named.starts_with(field), "{what}: names {named:?}, not {field}: {body}");
+        let param = error["param"].as_str().unwrap_or_default();
+        assert!(param.starts_with(field), "{description}: names {param:?}, not {field}: {body}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forty_malformed_requests_are_refused_by_name() {
+async fn malformed_requests_are_rejected_with_the_field_name() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
     let mut sent = 0;
-    for (what, body, field) in chats(&node.model) {
-        let (status, answer) = node.chat(&body).await;
-        check(what, status, &answer, Some(field));
+    for (description, body, field) in invalid_chat_requests(&node.model) {
+        let (status, response) = node.chat(&body).await;
+        assert_client_error(description, status, &response, Some(field));
         sent += 1;
     }
     let deep = format!("{}1{}", "[".repeat(100_000), "]".repeat(100_000));
@@ -125,14 +125,14 @@ async fn forty_malformed_requests_are_refused_by_name() {
         ("deep nesting", deep.into_bytes()),
         ("huge body", huge.into_bytes()),
     ];
-    for (what, body) in bodies {
-        let (status, answer) = raw(&node, &head(body.len()), &body).await;
-        check(what, status, &answer, None);
+    for (description, body) in bodies {
+        let (status, response) = send_raw(&node, &request_head(body.len()), &body).await;
+        assert_client_error(description, status, &response, None);
         sent += 1;
     }
-    let (status, answer) = post(&node.url("/v1/nothing-here"), &json!({})).await;
-    check("unknown path", status, &answer, None);
+    let (status, response) = post(&node.url("/v1/nothing-here"), &json!({})).await;
+    assert_client_error("unknown path", status, &response, None);
     assert_eq!(sent + 1, 40);
-    let (status, body) = node.chat(&ask(&node.model, "still here?", 4)).await;
+    let (status, body) = node.chat(&chat_request(&node.model, "still here?", 4)).await;
     assert_eq!(status, 200, "{body}");
 }

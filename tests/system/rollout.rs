@@ -13,15 +13,15 @@ use futures::future::join_all;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::support::fake_engine::Foreign;
+use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
-use crate::support::harness::ask_long;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
+use crate::support::harness::fixed_length_request;
 use crate::support::harness::client;
-use crate::support::harness::model;
-use crate::support::harness::until;
+use crate::support::harness::model_path;
+use crate::support::harness::wait_until;
 
 const MODEL: &str = "model";
 
@@ -29,7 +29,7 @@ const MODEL: &str = "model";
 fn copy_model(cluster: &Cluster, name: &str, with_weights: bool) -> PathBuf {
     let directory = cluster.path().join(format!("model-{name}"));
     fs::create_dir(&directory).unwrap();
-    for entry in fs::read_dir(model()).unwrap().map(Result::unwrap) {
+    for entry in fs::read_dir(model_path()).unwrap().map(Result::unwrap) {
         if entry.path().is_file() && (with_weights || entry.file_name() != "model.safetensors") {
             fs::write(directory.join(entry.file_name()), fs::read(entry.path()).unwrap()).unwrap();
         }
@@ -37,8 +37,8 @@ fn copy_model(cluster: &Cluster, name: &str, with_weights: bool) -> PathBuf {
     directory
 }
 
-/// Negates the BF16 value and output projections. The model computes the same function from different KV bytes, so
-/// any block taken from the original produces garbage.
+/// Negates the BF16 value and output projections. The model computes the same function from
+/// different KV bytes, so any block taken from the original produces garbage.
 fn negate_value_projections(directory: &Path) {
     let path = directory.join("model.safetensors");
     let mut bytes = fs::read(&path).unwrap();
@@ -57,7 +57,8 @@ fn edit_json(path: &Path, edit: impl FnOnce(&mut Value)) {
     fs::write(path, value.to_string()).unwrap();
 }
 
-/// Changes only the end of the rendered prompt, so that both templates yield the same leading blocks.
+/// Changes only the end of the rendered prompt, so that both templates yield the same leading
+/// blocks.
 fn edit_template(directory: &Path) {
     edit_json(&directory.join("tokenizer_config.json"), |config| {
         config["chat_template"] = format!("{}In short,", config["chat_template"].as_str().unwrap()).into();
@@ -85,7 +86,7 @@ impl Deployment {
     async fn add_worker(&self, name: &str, args: &[&str]) -> Node {
         let args = [args, &["--served-model-name", MODEL, "--http", "127.0.0.1:0"]].concat();
         let node = self.cluster.join(name, &[&self.gateway.address], &args).await;
-        until("the worker is routable", PATIENCE, async || self.routable_version(name).await.is_some()).await;
+        wait_until("the worker is routable", WAIT_TIMEOUT, async || self.routable_version(name).await.is_some()).await;
         node
     }
 
@@ -99,13 +100,13 @@ impl Deployment {
 
     async fn stop_worker(&self, mut node: Node) {
         node.signal("TERM").await;
-        assert!(tokio::time::timeout(2 * PATIENCE, node.child.wait()).await.unwrap().unwrap().success());
-        until("the worker has left", PATIENCE, async || !self.cluster.lists(&node.name, &self.gateway).await).await;
+        assert!(tokio::time::timeout(2 * WAIT_TIMEOUT, node.child.wait()).await.unwrap().unwrap().success());
+        wait_until("the worker has left", WAIT_TIMEOUT, async || !self.cluster.lists_instances_of(&node.name, &self.gateway).await).await;
     }
 
     /// Returns the version that `starling instances` shows for a node's routable worker.
     async fn routable_version(&self, node: &str) -> Option<String> {
-        let rows = self.cluster.rows("instances", &self.gateway).await;
+        let rows = self.cluster.inspect("instances", &self.gateway).await;
         let row = rows.as_array()?.iter().find(|row| row["node"] == node && row["routable"] == "yes")?;
         row["version"].as_str().map(str::to_owned)
     }
@@ -129,7 +130,7 @@ impl Deployment {
 
 fn story_request(index: usize) -> Value {
     let preamble = "A ferry crosses the cold lake twice a day with mail and bread. ".repeat(4);
-    ask_long(MODEL, &format!("{preamble}Describe passenger number {index}."), 12)
+    fixed_length_request(MODEL, &format!("{preamble}Describe passenger number {index}."), 12)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -167,7 +168,7 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
     edit_template(&updated);
 
     let mut expected = BTreeMap::new();
-    for (name, directory) in [("reference-old", &model()), ("reference-new", &updated)] {
+    for (name, directory) in [("reference-old", &model_path()), ("reference-new", &updated)] {
         let worker = deployment.add_embedded_worker(name, directory, &[]).await;
         for index in 0..PROMPTS {
             let completion = deployment.complete(&story_request(index)).await;
@@ -178,7 +179,7 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
     assert_eq!(expected.len(), 2 * PROMPTS);
 
     let workers =
-        join_all(["a", "b", "c"].map(async |name| deployment.add_embedded_worker(name, &model(), &[]).await)).await;
+        join_all(["a", "b", "c"].map(async |name| deployment.add_embedded_worker(name, &model_path(), &[]).await)).await;
     let served = RefCell::new(BTreeMap::<String, usize>::new());
     let finished = Cell::new(false);
     let load = join_all((0..CLIENTS).map(async |client| {
@@ -191,7 +192,7 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
     let wait_for_traffic = async || {
         let total = || served.borrow().values().sum::<usize>();
         let target = total() + 2 * CLIENTS;
-        until("more requests complete", 2 * PATIENCE, async || total() >= target).await;
+        wait_until("more requests complete", 2 * WAIT_TIMEOUT, async || total() >= target).await;
     };
     let rollout = async {
         let mut replacements = Vec::new();
@@ -216,14 +217,14 @@ async fn worker_with_another_template_and_a_short_context_gets_only_its_share() 
     let edited = copy_model(&deployment.cluster, "edited", false);
     edit_template(&edited);
     edit_json(&edited.join("config.json"), |config| config["max_position_embeddings"] = json!(128));
-    let _fleet = deployment.add_worker("m", &["--workers", "3", "--model", model().to_str().unwrap()]).await;
+    let _stable = deployment.add_worker("m", &["--workers", "3", "--model", model_path().to_str().unwrap()]).await;
     let _canary = deployment.add_worker("a", &["--model", edited.to_str().unwrap()]).await;
     let canary = deployment.routable_version("a").await.unwrap();
 
     let mut on_canary = 0;
     for index in 0..100 {
-        on_canary += usize::from(deployment.complete(&ask(MODEL, &index.to_string(), 1)).await.version == canary);
-        let long = ask(MODEL, &format!("{index} {}", "word ".repeat(150)), 1);
+        on_canary += usize::from(deployment.complete(&chat_request(MODEL, &index.to_string(), 1)).await.version == canary);
+        let long = chat_request(MODEL, &format!("{index} {}", "word ".repeat(150)), 1);
         assert_ne!(deployment.complete(&long).await.version, canary);
     }
     assert!((10..=40).contains(&on_canary), "{on_canary} of 100");
@@ -233,31 +234,31 @@ async fn worker_with_another_template_and_a_short_context_gets_only_its_share() 
 async fn stream_fails_instead_of_continuing_on_another_version() {
     let deployment = Deployment::start().await;
     let old = deployment.add_worker("old", &["--label", "revision=1"]).await;
-    let mut stream = deployment.gateway.stream(&ask_long(MODEL, "hello", 20_000)).await;
+    let mut stream = deployment.gateway.stream(&fixed_length_request(MODEL, "hello", 20_000)).await;
     stream.first_text().await;
     let _new = deployment.add_worker("new", &["--label", "revision=2"]).await;
     old.signal("KILL").await;
-    assert_eq!(stream.rest().await.error.expect("an error event")["code"], "worker_lost");
+    assert_eq!(stream.read_to_end().await.error.expect("an error event")["code"], "worker_lost");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
     let deployment = Deployment::start().await;
     let old = deployment.add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"]).await;
-    let long = ask_long(MODEL, "hello", 20_000);
+    let long = fixed_length_request(MODEL, "hello", 20_000);
     let mut running = deployment.gateway.stream(&long).await;
     running.first_text().await;
     let rollout = async {
         let queued = async || deployment.gateway.metric("starling_router_decisions_total", "queued").await > 0.0;
-        until("a request is queued", PATIENCE, queued).await;
+        wait_until("a request is queued", WAIT_TIMEOUT, queued).await;
         let new = deployment.add_worker("new", &["--label", "revision=2"]).await;
         old.signal("TERM").await;
         let drained = async || deployment.routable_version("old").await.is_none();
-        until("the old worker is draining", PATIENCE, drained).await;
+        wait_until("the old worker is draining", WAIT_TIMEOUT, drained).await;
         drop(running);
         new
     };
-    let short = ask(MODEL, "hi", 2);
+    let short = chat_request(MODEL, "hi", 2);
     let (completions, _new) = join(join_all((0..6).map(|_| deployment.complete(&short))), rollout).await;
     let successor = deployment.routable_version("new").await.unwrap();
     assert!(completions.iter().any(|completion| completion.version == successor));
@@ -268,30 +269,30 @@ async fn external_engine_with_new_weights_never_serves_as_the_old_version() {
     let deployment = Deployment::start().await;
     let directory = copy_model(&deployment.cluster, "external", false);
     fs::write(directory.join("model.safetensors"), "old").unwrap();
-    let engine = Foreign::start();
+    let engine = FakeEngine::start();
     let args = ["--engine", "vllm", "--engine-url", &engine.url(), "--model", directory.to_str().unwrap()];
     let worker = deployment.add_worker("worker", &args).await;
-    let before = deployment.complete(&ask(MODEL, "hello", 2)).await;
+    let before = deployment.complete(&chat_request(MODEL, "hello", 2)).await;
 
     let ports = engine.ports();
     drop(engine);
-    until("the engine is down", PATIENCE, async || deployment.routable_version("worker").await.is_none()).await;
+    wait_until("the engine is down", WAIT_TIMEOUT, async || deployment.routable_version("worker").await.is_none()).await;
     fs::write(directory.join("model.safetensors"), "new").unwrap();
-    let _engine = Foreign::at(ports);
-    until("the change is detected", PATIENCE, async || worker.tail().contains("the model files changed")).await;
-    assert_eq!(deployment.send(&ask(MODEL, "hello", 2)).await.status(), 503);
+    let _engine = FakeEngine::start_on_ports(ports);
+    wait_until("the change is detected", WAIT_TIMEOUT, async || worker.log_tail().contains("the model files changed")).await;
+    assert_eq!(deployment.send(&chat_request(MODEL, "hello", 2)).await.status(), 503);
 
     deployment.stop_worker(worker).await;
     let _worker = deployment.add_worker("worker", &args).await;
-    assert_ne!(deployment.complete(&ask(MODEL, "hello", 2)).await.version, before.version);
+    assert_ne!(deployment.complete(&chat_request(MODEL, "hello", 2)).await.version, before.version);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn known_model_without_workers_is_503_with_retry_after() {
     let deployment = Deployment::start().await;
     deployment.stop_worker(deployment.add_worker("worker", &[]).await).await;
-    let response = deployment.send(&ask(MODEL, "hello", 1)).await;
+    let response = deployment.send(&chat_request(MODEL, "hello", 1)).await;
     assert_eq!(response.status(), 503);
     assert!(response.headers().contains_key("retry-after"));
-    assert_eq!(deployment.send(&ask("unknown", "hello", 1)).await.status(), 404);
+    assert_eq!(deployment.send(&chat_request("unknown", "hello", 1)).await.status(), 404);
 }

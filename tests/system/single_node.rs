@@ -1,49 +1,49 @@
-//! One node answers: streaming, unary, completions, models, cancel; with the simulated and with the real engine.
+//! Single-node serving with the simulated and embedded engines.
 
 use serde_json::json;
 
 use crate::support::harness::Cluster;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
-use crate::support::harness::ask_long;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
+use crate::support::harness::fixed_length_request;
 use crate::support::harness::client;
-use crate::support::harness::model;
+use crate::support::harness::model_path;
 use crate::support::harness::post;
-use crate::support::harness::until;
+use crate::support::harness::wait_until;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_answers_a_chat_with_the_simulated_engine() {
+async fn simulated_engine_serves_unary_and_streaming_chat() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
-    let (status, body) = node.chat(&ask(&node.model, "hello", 16)).await;
-    assert_eq!(status, 200, "{body}\n{}", node.tail());
+    let (status, body) = node.chat(&chat_request(&node.model, "hello", 16)).await;
+    assert_eq!(status, 200, "{body}\n{}", node.log_tail());
     assert_eq!(body["object"], "chat.completion");
     assert_eq!(body["usage"]["completion_tokens"], 16, "{body}");
     assert_eq!(body["choices"][0]["finish_reason"], "length");
-    let told = node.stream(&ask(&node.model, "hello", 16)).await.rest().await;
-    assert!(told.done && told.error.is_none(), "{told:?}");
-    assert_eq!(told.text, body["choices"][0]["message"]["content"].as_str().unwrap(), "streaming and unary agree");
+    let output = node.stream(&chat_request(&node.model, "hello", 16)).await.read_to_end().await;
+    assert!(output.done && output.error.is_none(), "{output:?}");
+    assert_eq!(output.text, body["choices"][0]["message"]["content"].as_str().unwrap(), "streaming and unary agree");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_real_model_answers_and_reuses_a_prefix() {
+async fn real_model_serves_chat_and_reuses_prefix() {
     let cluster = Cluster::new().await;
-    let path = model();
+    let path = model_path();
     let node = cluster.up("one", &["--engine", "embedded", "--model", path.to_str().unwrap(), "--workers", "1"]).await;
-    let (status, body) = node.chat(&ask(&node.model, "What is the capital of France? Answer briefly.", 24)).await;
-    assert_eq!(status, 200, "{body}\n{}", node.tail());
+    let (status, body) = node.chat(&chat_request(&node.model, "What is the capital of France? Answer briefly.", 24)).await;
+    assert_eq!(status, 200, "{body}\n{}", node.log_tail());
     let text = body["choices"][0]["message"]["content"].as_str().unwrap();
     assert!(text.contains("Paris"), "{text}");
-    let (_, again) = node.chat(&ask(&node.model, "What is the capital of France? Answer briefly.", 24)).await;
-    assert_eq!(again["choices"][0]["message"]["content"], text, "a cached prefix changes nothing");
-    let cached = again["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap();
-    assert!(cached >= 16 && cached % 16 == 0, "{again}");
-    let told = node.stream(&ask(&node.model, "What is the capital of France? Answer briefly.", 24)).await.rest().await;
-    assert_eq!(told.text, text);
+    let (_, repeated) = node.chat(&chat_request(&node.model, "What is the capital of France? Answer briefly.", 24)).await;
+    assert_eq!(repeated["choices"][0]["message"]["content"], text, "a cached prefix changes nothing");
+    let cached = repeated["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap();
+    assert!(cached >= 16 && cached % 16 == 0, "{repeated}");
+    let output = node.stream(&chat_request(&node.model, "What is the capital of France? Answer briefly.", 24)).await.read_to_end().await;
+    assert_eq!(output.text, text);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn models_health_and_completions_answer() {
+async fn models_health_and_completions_endpoints_respond() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--served-model-name", "test model"]).await;
     let list: serde_json::Value = client().get(node.url("/v1/models")).send().await.unwrap().json().await.unwrap();
@@ -57,29 +57,29 @@ async fn models_health_and_completions_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_frees_the_worker() {
+async fn client_disconnect_cancels_the_sequence() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
-    let mut events = node.stream(&ask_long(&node.model, "a long story", 30_000)).await;
+    let mut events = node.stream(&fixed_length_request(&node.model, "a long story", 30_000)).await;
     events.first_text().await;
-    let runs = async || node.metric("starling_worker_sequences_running", "").await >= 1.0;
-    until("the sequence is counted", PATIENCE, runs).await;
+    let is_running = async || node.metric("starling_worker_sequences_running", "").await >= 1.0;
+    wait_until("the sequence is counted", WAIT_TIMEOUT, is_running).await;
     drop(events);
     let idle = async || node.metric("starling_worker_sequences_running", "").await == 0.0;
-    let took = until("the sequence is cancelled", PATIENCE, idle).await;
-    eprintln!("cancelled after {took:?}");
+    let elapsed = wait_until("the sequence is cancelled", WAIT_TIMEOUT, idle).await;
+    eprintln!("cancelled after {elapsed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_signal_finishes_what_runs_and_ends_in_order() {
+async fn sigterm_finishes_running_requests_and_exits_cleanly() {
     let cluster = Cluster::new().await;
     let mut node = cluster.up("one", &[]).await;
-    let mut events = node.stream(&ask_long(&node.model, "a story", 200)).await;
+    let mut events = node.stream(&fixed_length_request(&node.model, "a story", 200)).await;
     events.first_text().await;
     node.signal("TERM").await;
-    let told = events.rest().await;
-    assert!(told.done && told.finish.is_some(), "the running answer is whole: {told:?}");
-    let ended = tokio::time::timeout(PATIENCE, node.child.wait()).await.expect("it ends").unwrap();
-    assert!(ended.success(), "{ended}\n{}", node.tail());
+    let output = events.read_to_end().await;
+    assert!(output.done && output.finish_reason.is_some(), "the running request should complete: {output:?}");
+    let exit_status = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait()).await.expect("the process should exit").unwrap();
+    assert!(exit_status.success(), "{exit_status}\n{}", node.log_tail());
     assert!(!cluster.data_dir("one").join("node.json").exists());
 }

@@ -1,23 +1,24 @@
-//! A panic in any actor restarts that actor, and the node keeps serving. A hung engine is taken out of service.
+//! A panic in any actor restarts that actor, and the node keeps serving. A hung engine is taken out
+//! of service.
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::engine_faults::commanded;
-use crate::support::fake_engine::Foreign;
-use crate::support::fake_engine::Wrong;
+use crate::engine_faults::inject_fault;
+use crate::support::fake_engine::FakeEngine;
+use crate::support::fake_engine::InjectedFault;
 use crate::support::harness::Cluster;
 use crate::support::harness::Node;
-use crate::support::harness::PATIENCE;
-use crate::support::harness::ask;
-use crate::support::harness::ask_long;
+use crate::support::harness::WAIT_TIMEOUT;
+use crate::support::harness::chat_request;
+use crate::support::harness::fixed_length_request;
 use crate::support::harness::client;
-use crate::support::harness::model;
-use crate::support::harness::until;
+use crate::support::harness::model_path;
+use crate::support::harness::wait_until;
 
 async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
-    let all = cluster.rows("actors", node).await;
+    let all = cluster.inspect("actors", node).await;
     all["actors"]
         .as_array()
         .cloned()
@@ -28,20 +29,20 @@ async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_panic_in_any_actor_restarts_it_and_the_node_serves_on() {
+async fn panicked_actors_restart_and_node_keeps_serving() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
     let peer = cluster.join("two", &[&node.address], &[]).await;
     let served = async || cluster.serving_workers("two", &node).await == 1;
-    until("the second node serves", PATIENCE, served).await;
-    let key = cluster.key();
+    wait_until("the second node serves", WAIT_TIMEOUT, served).await;
+    let key = cluster.key_path();
     let rows = actors(&cluster, &node).await;
     assert!(!rows.is_empty());
     let mut kinds: Vec<String> = Vec::new();
     for row in rows {
         let (path, kind) = (row["path"].as_str().unwrap().to_owned(), row["kind"].as_str().unwrap().to_owned());
-        // One of each kind; supervisors restart their whole subtree and have their own tests.
-        // The link of the asking tool is gone with its question.
+        // Test one actor of each kind. Supervisors have their own tests, and the CLI's link has
+        // already closed.
         if kind == "supervisor" || kinds.contains(&kind) || path.contains("client") {
             continue;
         }
@@ -51,13 +52,13 @@ async fn a_panic_in_any_actor_restarts_it_and_the_node_serves_on() {
         let restarted = async || {
             let rows = actors(&cluster, &node).await;
             let row = rows.iter().find(|row| row["path"] == path.as_str());
-            // A link is not restarted: a new one is dialled when it is needed, and counts from zero.
-            let anew = |row: &Value| kind == "link" || row["restarts"].as_u64() > Some(0);
-            row.map_or(kind == "link", |row| anew(row) && row["state"] == "running")
+            // A link is redialed on demand instead of restarted, so its restart count stays zero.
+            let was_restarted = |row: &Value| kind == "link" || row["restarts"].as_u64() > Some(0);
+            row.map_or(kind == "link", |row| was_restarted(row) && row["state"] == "running")
         };
-        until(&format!("{path} is restarted"), Duration::from_secs(10), restarted).await;
-        let serving = async || node.chat(&ask(&node.model, &format!("after {kind}"), 4)).await.0 == 200;
-        until(&format!("the node serves after a panic of {path}"), Duration::from_secs(10), serving).await;
+        wait_until(&format!("{path} is restarted"), Duration::from_secs(10), restarted).await;
+        let serving = async || node.chat(&chat_request(&node.model, &format!("after {kind}"), 4)).await.0 == 200;
+        wait_until(&format!("the node serves after a panic of {path}"), Duration::from_secs(10), serving).await;
         kinds.push(kind);
     }
     eprintln!("panicked: {kinds:?}");
@@ -66,12 +67,12 @@ async fn a_panic_in_any_actor_restarts_it_and_the_node_serves_on() {
     assert_eq!(status, 200, "{body}");
 }
 
-/// A last request through the gateway, after all faults, with both nodes as members.
+/// Requests the peer's model through the gateway of `node`.
 async fn peer_chat(node: &Node, peer: &Node) -> (u16, Value) {
-    node.chat(&ask(&peer.model, "all done", 4)).await
+    node.chat(&chat_request(&peer.model, "all done", 4)).await
 }
 
-const WORKER: [&str; 6] = ["--role", "worker", "--http", "127.0.0.1:0", "--engine-stall-timeout-secs", "3"];
+const WORKER_ARGS: [&str; 6] = ["--role", "worker", "--http", "127.0.0.1:0", "--engine-stall-timeout-secs", "3"];
 
 async fn health(node: &Node) -> u16 {
     client().get(node.url("/health")).send().await.unwrap().status().as_u16()
@@ -82,10 +83,10 @@ async fn worker_restarts(node: &Node) -> u64 {
 }
 
 /// Waits until both the worker's `/health` and `starling instances` report the given readiness.
-async fn wait_for_readiness(cluster: &Cluster, front: &Node, worker: &Node, ready: bool) {
+async fn wait_for_readiness(cluster: &Cluster, frontend: &Node, worker: &Node, ready: bool) {
     let status = if ready { 200 } else { 503 };
-    until(&format!("{} has readiness {ready}", worker.name), PATIENCE, async || {
-        let rows = cluster.rows("instances", front).await;
+    wait_until(&format!("{} has readiness {ready}", worker.name), WAIT_TIMEOUT, async || {
+        let rows = cluster.inspect("instances", frontend).await;
         let row = rows.as_array().into_iter().flatten().find(|row| row["node"] == worker.name.as_str());
         row.is_some_and(|row| (row["routable"] == "yes") == ready) && health(worker).await == status
     })
@@ -95,65 +96,65 @@ async fn wait_for_readiness(cluster: &Cluster, front: &Node, worker: &Node, read
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_engine_fails_readiness_restarts_and_its_stream_fails_over() {
     let cluster = Cluster::new().await;
-    let front = cluster.up("front", &["--role", "router,gateway"]).await;
-    let hung = cluster.join("hung", &[&front.address], &[&WORKER[..], &["--fault", "slow=50"]].concat()).await;
-    wait_for_readiness(&cluster, &front, &hung, true).await;
-    let request = ask_long(&hung.model, "a story", 200);
-    let mut stream = front.stream(&request).await;
+    let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+    let hung = cluster.join("hung", &[&frontend.address], &[&WORKER_ARGS[..], &["--fault", "slow=50"]].concat()).await;
+    wait_for_readiness(&cluster, &frontend, &hung, true).await;
+    let request = fixed_length_request(&hung.model, "a story", 200);
+    let mut stream = frontend.stream(&request).await;
     let first = stream.first_text().await;
-    let _healthy = cluster.join("healthy", &[&front.address], &WORKER).await;
+    let _healthy = cluster.join("healthy", &[&frontend.address], &WORKER_ARGS).await;
 
-    commanded(&cluster, &front, ["hung/0", "hang"]).await;
-    let rest = stream.rest().await;
+    inject_fault(&cluster, &frontend, ["hung/0", "hang"]).await;
+    let rest = stream.read_to_end().await;
     assert!(rest.done && rest.error.is_none(), "{rest:?}");
-    assert_eq!(first + &rest.text, front.stream(&request).await.rest().await.text);
-    until("the worker restarts", PATIENCE, async || worker_restarts(&hung).await > 0).await;
-    wait_for_readiness(&cluster, &front, &hung, false).await;
-    assert_eq!(health(&front).await, 200);
+    assert_eq!(first + &rest.text, frontend.stream(&request).await.read_to_end().await.text);
+    wait_until("the worker restarts", WAIT_TIMEOUT, async || worker_restarts(&hung).await > 0).await;
+    wait_for_readiness(&cluster, &frontend, &hung, false).await;
+    assert_eq!(health(&frontend).await, 200);
 
-    commanded(&cluster, &front, ["hung/0", "none"]).await;
-    wait_for_readiness(&cluster, &front, &hung, true).await;
+    inject_fault(&cluster, &frontend, ["hung/0", "none"]).await;
+    wait_for_readiness(&cluster, &frontend, &hung, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
     let cluster = Cluster::new().await;
-    let front = cluster.up("front", &["--role", "router,gateway"]).await;
-    let join = async |name, server: &Foreign| {
+    let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+    let join = async |name, server: &FakeEngine| {
         let url = server.url();
-        let path = model();
+        let path = model_path();
         let engine = ["--engine", "vllm", "--engine-url", &url, "--model", path.to_str().unwrap()];
-        cluster.join(name, &[&front.address], &[&WORKER[..], &engine].concat()).await
+        cluster.join(name, &[&frontend.address], &[&WORKER_ARGS[..], &engine].concat()).await
     };
-    let hung_server = Foreign::start();
-    hung_server.pace(Duration::from_millis(300));
+    let hung_server = FakeEngine::start();
+    hung_server.set_token_delay(Duration::from_millis(300));
     let hung = join("hung", &hung_server).await;
-    wait_for_readiness(&cluster, &front, &hung, true).await;
-    let mut stream = front.stream(&ask_long(&hung.model, "a story", 200)).await;
+    wait_for_readiness(&cluster, &frontend, &hung, true).await;
+    let mut stream = frontend.stream(&fixed_length_request(&hung.model, "a story", 200)).await;
     stream.first_text().await;
-    let healthy_server = Foreign::start();
+    let healthy_server = FakeEngine::start();
     let _healthy = join("healthy", &healthy_server).await;
 
-    hung_server.set(Wrong::Hang(0));
-    let rest = stream.rest().await;
+    hung_server.set_fault(InjectedFault::Hang(0));
+    let rest = stream.read_to_end().await;
     assert!(rest.done && rest.error.is_none(), "{rest:?}");
-    wait_for_readiness(&cluster, &front, &hung, false).await;
+    wait_for_readiness(&cluster, &frontend, &hung, false).await;
 
-    hung_server.set(Wrong::Nothing);
-    wait_for_readiness(&cluster, &front, &hung, true).await;
+    hung_server.set_fault(InjectedFault::None);
+    wait_for_readiness(&cluster, &frontend, &hung, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn suspended_process_does_not_restart_its_engine() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--engine-stall-timeout-secs", "2"]).await;
-    let mut stream = node.stream(&ask_long(&node.model, "a story", 200)).await;
+    let mut stream = node.stream(&fixed_length_request(&node.model, "a story", 200)).await;
     stream.first_text().await;
     node.signal("STOP").await;
     // The injected fault: a suspension longer than the stall timeout.
     tokio::time::sleep(Duration::from_secs(3)).await;
     node.signal("CONT").await;
-    let rest = stream.rest().await;
+    let rest = stream.read_to_end().await;
     assert!(rest.done && rest.error.is_none(), "{rest:?}");
     assert_eq!(worker_restarts(&node).await, 0);
 }

@@ -1,8 +1,7 @@
-//! The line between deciding what to compute and computing it.
+//! The interface between scheduling and model execution, comparable to vLLM's model runner.
 //!
-//! The scheduler plans a [`Batch`]; a backend computes it over its own KV memory and returns one row of
-//! logits for each item that asked. Block slots are indices into that memory, handed out by the block pool;
-//! the backend never allocates, shares or frees one.
+//! A backend runs a [`Batch`] over its own KV memory. Block slots index that memory and are managed
+//! by the scheduler's block pool; the backend never allocates or frees them.
 
 use std::time::Duration;
 
@@ -12,69 +11,71 @@ use starling_kv_transport::Region;
 
 use crate::error::EngineError;
 
-/// A run of tokens of one sequence: a prefill chunk, or the one token of a decode.
+/// Consecutive tokens of one sequence: a prefill chunk or a single decode token.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchItem<'a> {
     /// The tokens to compute, at least one.
     pub tokens: &'a [TokenId],
-    /// Position of the first of them in its sequence. Positions before it are in the cache already.
+    /// Sequence position of the first token. All earlier positions are in the KV cache.
     pub start: usize,
-    /// The sequence's blocks in order; covers `start + tokens.len()` positions.
+    /// The sequence's block table, covering `start + tokens.len()` positions.
     pub blocks: &'a [BlockSlot],
-    /// Return the logits after the last token.
-    pub wants_logits: bool,
+    /// Whether to return the logits of the last token.
+    pub needs_logits: bool,
 }
 
-/// What one step computes.
+/// Input of one forward pass.
 #[derive(Debug, Clone, Default)]
 pub struct Batch<'a> {
     /// Items of different sequences; no two write the same block.
     pub items: Vec<BatchItem<'a>>,
 }
 
-/// The result for one item that asked for logits.
+/// Output for one item that needs logits.
 #[derive(Debug, Clone, Copy)]
-pub enum Row<'a> {
+pub enum LogitsRow<'a> {
     /// One logit per vocabulary entry.
     Dense(&'a [f32]),
-    /// A backend that computes nothing says which token is next.
+    /// The next token, chosen directly by a simulated backend.
     Token(TokenId),
 }
 
-/// What a backend returns for a batch.
+/// Output of one forward pass.
 #[derive(Debug)]
-pub struct Computed<'a> {
-    /// One row per item with `wants_logits`, in item order.
-    pub rows: Vec<Row<'a>>,
-    /// How long the caller must let pass before it delivers; zero for a backend that computes.
-    pub takes: Duration,
+pub struct ForwardOutput<'a> {
+    /// One row per item with `needs_logits`, in item order.
+    pub rows: Vec<LogitsRow<'a>>,
+    /// How long the caller must wait before delivering the output. Zero for a real backend.
+    pub simulated_time: Duration,
 }
 
-/// Where the blocks of a backend lie: block `slot` begins at `slot * block_bytes`.
+/// A backend's KV memory. Block `slot` starts at offset `slot * block_bytes`.
 #[derive(Debug, Clone)]
 pub struct KvMemory {
-    /// The memory.
+    /// Region containing all blocks.
     pub region: Region,
-    /// Bytes of one block.
+    /// Size of one block in bytes.
     pub block_bytes: u64,
 }
 
-/// Something that computes batches. Bit-equality is part of the promise: an item's logits depend on its
-/// sequence's tokens and positions alone, never on batch mix, chunking, thread count or block placement.
+/// Runs forward passes.
+///
+/// Results must be bit-exact: an item's logits depend only on its sequence's tokens and positions,
+/// not on batch composition, chunking, thread count or block placement.
 pub trait Backend: Send {
     /// Computes keys, values and logits for every item.
-    fn forward(&mut self, batch: &Batch<'_>) -> Result<Computed<'_>, EngineError>;
-    /// Bytes of one block; 0 for a backend without memory.
+    fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError>;
+    /// Returns the size of one block in bytes, or 0 if the backend has no KV memory.
     fn block_bytes(&self) -> usize {
         self.read_block(BlockSlot(0)).len()
     }
-    /// The bytes of one block, all layers, in the layout of the model.
+    /// Copies out all layers of one block in the model's KV layout.
     fn read_block(&self, slot: BlockSlot) -> Vec<u8>;
-    /// The memory its blocks lie in, for transports that read and write them without the backend; `None` when blocks come
-    /// and go by [`Backend::read_block`] and [`Backend::write_block`] alone.
+    /// Returns the KV memory for direct access by transports, or `None` if blocks are only
+    /// accessible through [`Backend::read_block`] and [`Backend::write_block`].
     fn memory(&self) -> Option<KvMemory> {
         None
     }
-    /// Overwrites one block. Refused when the length is not the layout's.
+    /// Overwrites one block. Fails if the length does not match the layout.
     fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError>;
 }

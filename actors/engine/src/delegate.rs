@@ -1,17 +1,15 @@
-//! Engines around another engine: what they do not do themselves they hand on, by methods that are written here alone.
-//!
-//! Used by the engine with faults and by tests. Never: decides anything.
+//! Delegation macros for engines that wrap another engine.
 
-/// Writes methods of [`crate::Engine`] that hand on to the engine in the field `inner`.
+/// Implements the listed [`crate::Engine`] methods by forwarding to `self.inner`.
 #[macro_export]
-macro_rules! hand_on {
-    ($($method:ident)+) => { $($crate::handed_on!($method);)+ };
+macro_rules! delegate_engine {
+    ($($method:ident)+) => { $($crate::delegate_engine_method!($method);)+ };
 }
 
-/// One method for [`hand_on!`].
+/// Expands one method for [`delegate_engine!`].
 #[doc(hidden)]
 #[macro_export]
-macro_rules! handed_on {
+macro_rules! delegate_engine_method {
     (capabilities) => {
         fn capabilities(&self) -> &::starling_protocol::model::Capabilities {
             self.inner.capabilities()
@@ -35,9 +33,9 @@ macro_rules! handed_on {
             self.inner.step()
         }
     };
-    (fault) => {
-        fn fault(&mut self, id: $crate::SequenceId) -> Option<$crate::SequenceFault> {
-            self.inner.fault(id)
+    (take_error) => {
+        fn take_error(&mut self, id: $crate::SequenceId) -> Option<$crate::SequenceError> {
+            self.inner.take_error(id)
         }
     };
     (load) => {
@@ -68,19 +66,19 @@ macro_rules! handed_on {
             self.inner.memory()
         }
     };
-    (lend) => {
-        fn lend(
+    (pin_prefix) => {
+        fn pin_prefix(
             &mut self,
             hashes: &[::starling_ids::BlockHash],
             tokens: &[::starling_ids::TokenId],
             from: usize,
         ) -> Vec<$crate::backend::BlockSlot> {
-            self.inner.lend(hashes, tokens, from)
+            self.inner.pin_prefix(hashes, tokens, from)
         }
     };
-    (give_back) => {
-        fn give_back(&mut self, slots: &[$crate::backend::BlockSlot]) {
-            self.inner.give_back(slots);
+    (release_blocks) => {
+        fn release_blocks(&mut self, slots: &[$crate::backend::BlockSlot]) {
+            self.inner.release_blocks(slots);
         }
     };
     (reserve) => {
@@ -88,38 +86,38 @@ macro_rules! handed_on {
             self.inner.reserve(blocks)
         }
     };
-    (adopt) => {
-        fn adopt(
+    (commit_blocks) => {
+        fn commit_blocks(
             &mut self,
             seed: ::starling_kv::hash::HashSeed,
             tokens: &[::starling_ids::TokenId],
             first: usize,
             slots: &[$crate::backend::BlockSlot],
-        ) -> $crate::Adoption {
-            self.inner.adopt(seed, tokens, first, slots)
+        ) -> $crate::CommittedBlocks {
+            self.inner.commit_blocks(seed, tokens, first, slots)
         }
     };
-    (lend_live) => {
-        fn lend_live(
+    (pin_sequence_blocks) => {
+        fn pin_sequence_blocks(
             &mut self,
             id: $crate::SequenceId,
             from: usize,
         ) -> Option<Vec<$crate::backend::BlockSlot>> {
-            self.inner.lend_live(id, from)
+            self.inner.pin_sequence_blocks(id, from)
         }
     };
-    (hand_over) => {
-        fn hand_over(&mut self, id: $crate::SequenceId, from: usize) -> Option<$crate::HandedOver> {
-            self.inner.hand_over(id, from)
+    (migrate_out) => {
+        fn migrate_out(&mut self, id: $crate::SequenceId, from: usize) -> Option<$crate::MigratedSequence> {
+            self.inner.migrate_out(id, from)
         }
     };
-    (take_over) => {
-        fn take_over(
+    (migrate_in) => {
+        fn migrate_in(
             &mut self,
             request: $crate::SequenceRequest,
-            carried: $crate::Carried,
+            incoming: $crate::IncomingBlocks,
         ) -> ::std::result::Result<(), $crate::SubmitError> {
-            self.inner.take_over(request, carried)
+            self.inner.migrate_in(request, incoming)
         }
     };
     (take_events) => {
@@ -135,7 +133,7 @@ macro_rules! handed_on {
     (open_tiers) => {
         fn open_tiers(
             &mut self,
-            options: &::starling_kv::offload::TierOptions,
+            options: &::starling_kv::offload::OffloadOptions,
         ) -> ::std::result::Result<(), ::starling_kv::offload::DiskError> {
             self.inner.open_tiers(options)
         }
@@ -146,7 +144,7 @@ macro_rules! handed_on {
         }
     };
     (tier_stats) => {
-        fn tier_stats(&self) -> Option<::starling_kv::offload::TierStats> {
+        fn tier_stats(&self) -> Option<::starling_kv::offload::OffloadStats> {
             self.inner.tier_stats()
         }
     };
@@ -156,8 +154,8 @@ macro_rules! handed_on {
         }
     };
     (close) => {
-        fn close(&mut self, limit: ::std::time::Duration) {
-            self.inner.close(limit);
+        fn close(&mut self, timeout: ::std::time::Duration) {
+            self.inner.close(timeout);
         }
     };
 }

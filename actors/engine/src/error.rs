@@ -3,23 +3,23 @@
 use std::path::PathBuf;
 use starling_ids::TokenId;
 use thiserror::Error;
-use starling_protocol::structured_output::GuideError;
+use starling_protocol::structured_output::StructuredOutputError;
 
-/// Why a sequence was refused; nothing of it is kept.
+/// Why a sequence was rejected. The engine retains no state for it.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SubmitError {
-    /// Nothing to complete.
+    /// The prompt has no tokens.
     #[error("prompt is empty")]
-    Empty,
-    /// No room for one new token.
-    #[error("prompt has {prompt} tokens, the context holds {context} including the answer")]
+    EmptyPrompt,
+    /// The prompt and one output token exceed the context length.
+    #[error("prompt has {prompt} tokens, but the context length is {context} including the output")]
     TooLong {
         /// Tokens in the prompt.
         prompt: usize,
         /// The model's context length.
         context: usize,
     },
-    /// The pool could never hold it, however empty.
+    /// The prompt exceeds the total KV cache capacity.
     #[error("prompt needs {blocks} KV blocks, the pool has {pool}")]
     PoolTooSmall {
         /// Blocks for prompt and one new token.
@@ -28,100 +28,100 @@ pub enum SubmitError {
         pool: usize,
     },
     /// A token id outside the vocabulary.
-    #[error("token id {id} is not below the vocabulary size {vocab}")]
+    #[error("token id {id} is out of range for vocabulary size {vocab}")]
     UnknownToken {
-        /// The id.
+        /// The invalid token ID.
         id: TokenId,
-        /// The vocabulary's size.
+        /// Vocabulary size.
         vocab: u32,
     },
     /// The queue is full; try again later or elsewhere.
-    #[error("{waiting} sequences wait already, the limit is {limit}")]
-    Full {
-        /// Now waiting.
+    #[error("queue is full: {waiting} sequences waiting, limit is {limit}")]
+    QueueFull {
+        /// Current queue length.
         waiting: usize,
-        /// The bound.
+        /// Maximum queue length.
         limit: usize,
     },
-    /// The engine cannot be given this; another kind of engine may be.
-    #[error("`{param}` cannot be given to an engine of kind {engine}")]
+    /// This kind of engine does not support a request parameter.
+    #[error("`{param}` is not supported by the {engine} engine")]
     Unsupported {
-        /// The parameter, as clients call it.
+        /// Client-facing parameter name.
         param: &'static str,
         /// The kind of engine.
         engine: &'static str,
     },
-    /// The guide is wrong, or the answer so far does not follow it.
-    #[error("`guide` cannot be followed: {0}")]
-    Guide(String),
-    /// The engine cannot be asked now: its process is away, or there is no memory.
-    #[error("the engine is away: {0}")]
-    Away(String),
+    /// The structured output constraint is invalid, or the resumed output violates it.
+    #[error("`guide` cannot be enforced: {0}")]
+    StructuredOutput(String),
+    /// The engine is temporarily unreachable or out of memory.
+    #[error("engine is unavailable: {0}")]
+    Unavailable(String),
 }
 
-impl From<GuideError> for SubmitError {
-    fn from(error: GuideError) -> Self {
+impl From<StructuredOutputError> for SubmitError {
+    fn from(error: StructuredOutputError) -> Self {
         match error {
-            GuideError::Wrong(reason) => Self::Guide(reason),
-            GuideError::NoMemory(reason) => Self::Away(reason),
-            GuideError::Busy { waiting, limit } => Self::Full { waiting, limit },
+            StructuredOutputError::Invalid(reason) => Self::StructuredOutput(reason),
+            StructuredOutputError::OutOfMemory(reason) => Self::Unavailable(reason),
+            StructuredOutputError::Busy { waiting, limit } => Self::QueueFull { waiting, limit },
         }
     }
 }
 
-/// Why a sequence ended with [`starling_protocol::sampling::FinishReason::Error`] where there is more to say than that.
+/// Why a sequence finished with [`starling_protocol::sampling::FinishReason::Error`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum SequenceFault {
-    /// The engine's process is gone, silent, or said what cannot be understood.
+pub enum SequenceError {
+    /// The engine process exited, timed out or sent a malformed response.
     #[error("{0}")]
-    Gone(String),
-    /// It has no room.
+    Unavailable(String),
+    /// The engine is at capacity.
     #[error("{0}")]
     Busy(String),
-    /// It says that the request is wrong.
+    /// The engine rejected the request as invalid.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
-/// A fault of the engine itself; its actor is restarted.
+/// An engine-level failure. A failed step restarts the worker actor.
 #[derive(Debug, Error)]
 pub enum EngineError {
     /// The computation failed.
     #[error("engine step failed: {0}")]
     Step(String),
-    /// A block with this content cannot be taken.
-    #[error("block refused: {0}")]
+    /// A block could not be imported.
+    #[error("block rejected: {0}")]
     Block(String),
 }
 
-/// Why a model cannot be served. Each names the file and what would be right.
+/// Why a model failed to load.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// No such file, or it cannot be read.
+    /// A file is missing or unreadable.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
+        /// Path of the unreadable file.
         path: PathBuf,
-        /// What the system said.
+        /// Underlying I/O error.
         source: std::io::Error,
     },
-    /// The file is not what it should be.
+    /// A file has invalid contents.
     #[error("{path}: {reason}")]
     Malformed {
-        /// The file.
+        /// Path of the invalid file.
         path: PathBuf,
-        /// What is wrong and what would be right.
+        /// Description of the problem.
         reason: String,
     },
-    /// A model of another family.
+    /// The model architecture is unsupported.
     #[error("{path}: architecture {architecture:?} is not supported; supported: llama")]
     Architecture {
-        /// The file.
+        /// File that declares the architecture.
         path: PathBuf,
-        /// What it says it is.
+        /// Declared architecture name.
         architecture: String,
     },
-    /// Options that cannot work together.
+    /// The options are invalid or conflict.
     #[error("{0}")]
     Options(String),
 }

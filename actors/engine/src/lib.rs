@@ -1,9 +1,10 @@
 //! The [`Engine`] interface and the components shared by its implementations.
 //!
-//! An engine turns prompts into tokens, one [`Engine::step`] at a time. The worker actor steps the engine, delivers its
-//! output and publishes its KV events. [`core::CoreEngine`] adds scheduling, sampling, structured output and KV
-//! offloading to a [`backend::Backend`], such as the [`simulated`] one or `starling-backend-cpu`.
-//! `starling-backend-remote` implements [`Engine`] directly, because an external server has its own scheduler.
+//! An engine turns prompts into tokens, one [`Engine::step`] at a time. The worker actor steps the
+//! engine, delivers its output and publishes its KV events. [`core::CoreEngine`] adds scheduling,
+//! sampling, structured output and KV offloading to a [`backend::Backend`], such as the
+//! [`simulated`] one or `starling-backend-cpu`. `starling-backend-remote` implements [`Engine`]
+//! directly, because an external server has its own scheduler.
 
 #![deny(unsafe_code)]
 
@@ -21,16 +22,16 @@ pub mod simulated;
 pub mod stall;
 pub mod structured_output;
 
-pub use interface::Adoption;
-pub use interface::Carried;
+pub use interface::CommittedBlocks;
+pub use interface::IncomingBlocks;
 pub use interface::ExportedBlock;
-pub use interface::HandedOver;
+pub use interface::MigratedSequence;
 pub use model::CacheIsolation;
 pub use interface::Engine;
 pub use error::EngineError;
-pub use interface::Measured;
+pub use interface::StepMeasurement;
 pub use interface::SequenceDelta;
-pub use error::SequenceFault;
+pub use error::SequenceError;
 pub use interface::SequenceId;
 pub use interface::SequenceRequest;
 pub use interface::StepOutput;
@@ -41,4 +42,4 @@ pub use identity::KvIdentity;
 pub use error::LoadError;
 pub use model::LoadedModel;
 pub use model::ModelOptions;
-pub use model::Progress;
+pub use model::ProgressUpdate;

@@ -1,4 +1,4 @@
-//! From a path to engines: one loaded model feeds every worker of its process.
+//! Model loading options, and the loaded model shared by all workers of a process.
 
 use std::path::PathBuf;
 
@@ -9,67 +9,68 @@ use crate::interface::Engine;
 use crate::error::SubmitError;
 use crate::identity::IdentityOptions;
 use starling_protocol::model::ModelCard;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-/// What to load and how large its engines are.
+/// Model location and per-engine limits.
 #[derive(Debug, Clone)]
 pub struct ModelOptions {
     /// A GGUF file or a Hugging Face folder. `None` is allowed for the simulated engine only.
     pub path: Option<PathBuf>,
-    /// The name to serve it under; `None` derives it from the file.
+    /// Served model name. `None` derives it from the path.
     pub served_name: Option<ModelId>,
-    /// KV memory of each engine, bytes.
+    /// KV cache size per engine in bytes.
     pub kv_bytes: usize,
-    /// Sequences decoded in one step by each engine.
-    pub sequences_max: u32,
-    /// Sequences queued at each engine.
-    pub waiting_max: u32,
-    /// Tokens computed in one step by each engine.
-    pub batch_tokens_max: u32,
+    /// Maximum sequences per step.
+    pub max_num_seqs: u32,
+    /// Maximum queued sequences per engine.
+    pub max_waiting: u32,
+    /// Maximum tokens per step.
+    pub max_num_batched_tokens: u32,
     /// Revision name and digest cache.
     pub identity: IdentityOptions,
 }
 
-/// What loading is doing, for a person who waits.
+/// Model loading progress, for display.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Progress {
+pub struct ProgressUpdate {
     /// `reading`, `hashing`, `repacking`, `checking`.
     pub stage: &'static str,
     /// Work done, 0 to 1.
-    pub share: f32,
+    pub fraction: f32,
 }
 
 
-/// Weights and tokenizer in memory, shared; cheap to clone.
+/// Loaded weights and tokenizer, shared between engines.
 pub trait LoadedModel: Send + Sync {
-    /// The model.
+    /// Returns the model card.
     fn card(&self) -> &ModelCard;
-    /// Its tokenizer and template.
+    /// Returns the tokenizer and chat template.
     fn bundle(&self) -> &TokenizerBundle;
-    /// A new engine with its own KV pool.
-    fn engine(&self) -> Box<dyn Engine>;
+    /// Creates an engine with its own KV cache.
+    fn create_engine(&self) -> Box<dyn Engine>;
     /// Returns how the engines handle a cache salt.
     fn cache_isolation(&self) -> CacheIsolation {
         CacheIsolation::Salted
     }
-    /// Replaces shared resources that a hung engine may hold forever, so that other engines can run.
+    /// Replaces shared resources that a hung engine may hold forever, so that other engines can
+    /// run.
     fn recover_from_stall(&self) {}
-    /// Does what takes long about a guide, before a sequence with it is submitted. Blocks meanwhile: a second at worst, half a
-    /// second more for a model's first.
+    /// Compiles and caches a grammar ahead of submission. Blocks for up to 1 s, plus 0.5 s for the
+    /// model's first grammar.
     ///
     /// # Errors
-    /// [`SubmitError::Guide`] with the reason why it cannot be followed.
-    fn prepare(&self, _guide: &Guide) -> Result<(), SubmitError> {
+    /// Returns [`SubmitError::StructuredOutput`] if the constraint is invalid.
+    fn compile_grammar(&self, _constraint: &StructuredOutput) -> Result<(), SubmitError> {
         Ok(())
     }
-    /// How its engines lay out a KV block, as far as that can be said; a worker that is refused blocks learns what differs.
+    /// Returns the KV block layout, if known, so that peers can identify mismatches.
     fn layout(&self) -> Option<KvLayout> {
         None
     }
-    /// Names all that the numbers in its blocks depend on besides the weights and the order in which they lie: engines of equal
-    /// ones compute the same numbers. 0 when that cannot be said; then its blocks are for engines of its own kind.
-    fn numbers(&self) -> u64 {
+    /// Returns a digest of everything besides weights and layout that affects KV values. 0 means
+    /// unknown, in which case only engines of the same kind can use the blocks.
+    fn numerics_digest(&self) -> u64 {
         0
     }
 }

@@ -12,7 +12,8 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Only work submitted within this window after the last progress extends the stall timeout.
 const ALLOWANCE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Keeps detection below the gateway's default stream idle timeout, so that streams fail over instead of timing out.
+/// Keeps detection below the gateway's default stream idle timeout, so that streams fail over
+/// instead of timing out.
 const MAX_ALLOWANCE: Duration = Duration::from_secs(480);
 
 /// Thresholds for declaring an engine hung.
@@ -37,7 +38,8 @@ impl StallConfig {
     }
 }
 
-/// Time without progress, counted in ticks so that a suspension of this process counts as a single tick.
+/// Time without progress, counted in ticks so that a suspension of this process counts as a single
+/// tick.
 #[derive(Debug, Default)]
 pub struct StallTimer {
     silence: Duration,
@@ -50,7 +52,8 @@ impl StallTimer {
         *self = Self::default();
     }
 
-    /// Adds one [`CHECK_INTERVAL`] without progress. `allowance` extends the timeout for pending prefill.
+    /// Adds one [`CHECK_INTERVAL`] without progress. `allowance` extends the timeout for pending
+    /// prefill.
     pub fn tick(&mut self, allowance: Duration) {
         if self.silence < ALLOWANCE_WINDOW {
             self.allowance = self.allowance.max(allowance);
@@ -92,7 +95,8 @@ impl Heartbeat {
     }
 }
 
-/// Reports progress on the calling thread. An engine calls this during any step that may outlast the stall timeout.
+/// Reports progress on the calling thread. An engine calls this during any step that may outlast
+/// the stall timeout.
 pub fn report_progress() {
     CURRENT.with_borrow(|heartbeat| {
         if let Some(heartbeat) = heartbeat {
@@ -105,7 +109,8 @@ pub fn report_progress() {
 mod tests {
     use super::*;
 
-    /// Returns the seconds until a stall is declared, given the pending prompt tokens at each second.
+    /// Returns the seconds until a stall is declared, given the pending prompt tokens at each
+    /// second.
     fn seconds_until_stall(pending_tokens: impl Fn(u64) -> u64) -> u64 {
         let config = StallConfig::default();
         let mut timer = StallTimer::default();

@@ -1,8 +1,7 @@
-//! Models by their name on the Hugging Face hub, and where the hub's standard cache keeps them.
+//! Hub model names and read-only access to the Hub cache.
 //!
-//! The layout is that of the hub's own tools, so that what one of them fetched is found here, and the other way round:
-//! `models--ORG--NAME/{refs,blobs,snapshots/COMMIT,.no_exist/COMMIT}`. Called by the node, which fetches what is not there, and by
-//! whoever looks for a model that is. Never: opens a connection or writes.
+//! The layout is shared with `huggingface_hub`:
+//! `models--ORG--NAME/{refs,blobs,snapshots/COMMIT,.no_exist/COMMIT}`.
 
 use std::fmt;
 use std::fs;
@@ -12,10 +11,9 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-/// The revision without another word.
-const MAIN: &str = "main";
-/// Longest organisation, name or revision, bytes.
-const WORD_MAX: usize = 96;
+const DEFAULT_REVISION: &str = "main";
+/// Applies to the organization, name and revision separately.
+const MAX_NAME_BYTES: usize = 96;
 
 /// `ORG/NAME[@REVISION]`: a model on the hub. The revision is a branch, a tag or a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,9 +22,9 @@ pub struct HubModel {
     revision: String,
 }
 
-/// Text that names no model on the hub.
+/// An invalid Hub model name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("a model on the hub is written ORG/NAME or ORG/NAME@REVISION")]
+#[error("expected a Hub model name: ORG/NAME or ORG/NAME@REVISION")]
 pub struct HubModelError;
 
 impl HubModel {
@@ -46,115 +44,115 @@ impl HubModel {
 impl fmt::Display for HubModel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.repo)?;
-        if self.revision == MAIN { Ok(()) } else { write!(f, "@{}", self.revision) }
+        if self.revision == DEFAULT_REVISION { Ok(()) } else { write!(f, "@{}", self.revision) }
     }
 }
 
-/// A part of a name: the letters that the hub allows, and nothing that a path reads as a way out.
-fn is_word(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    let inner = !text.starts_with(['.', '-']) && !text.ends_with(['.', '-']) && !text.contains("..");
-    (1..=WORD_MAX).contains(&text.len()) && text.bytes().all(plain) && inner
+/// Accepts only the characters that the Hub allows, and rejects path traversal.
+fn is_valid_segment(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    let well_formed = !text.starts_with(['.', '-']) && !text.ends_with(['.', '-']) && !text.contains("..");
+    (1..=MAX_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_allowed) && well_formed
 }
 
 impl FromStr for HubModel {
     type Err = HubModelError;
 
     fn from_str(text: &str) -> Result<Self, HubModelError> {
-        let (repo, revision) = text.split_once('@').unwrap_or((text, MAIN));
+        let (repo, revision) = text.split_once('@').unwrap_or((text, DEFAULT_REVISION));
         let (org, name) = repo.split_once('/').ok_or(HubModelError)?;
-        // `--` joins the two in the name of a folder.
-        let named = [org, name].iter().all(|word| is_word(word) && !word.contains("--"));
-        let right = named && revision.len() <= WORD_MAX && revision.split('/').all(is_word);
-        if right { Ok(Self { repo: repo.to_owned(), revision: revision.to_owned() }) } else { Err(HubModelError) }
+        // `--` is the separator in cache directory names.
+        let valid_repo = [org, name].iter().all(|segment| is_valid_segment(segment) && !segment.contains("--"));
+        let valid = valid_repo && revision.len() <= MAX_NAME_BYTES && revision.split('/').all(is_valid_segment);
+        if valid { Ok(Self { repo: repo.to_owned(), revision: revision.to_owned() }) } else { Err(HubModelError) }
     }
 }
 
-/// What the cache knows of a file in one commit.
+/// Cache status of a file at one commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Known {
-    /// It is there.
-    Here,
-    /// The commit has none.
+pub enum FileStatus {
+    /// The file is in the snapshot.
+    Cached,
+    /// The file is known not to exist at this commit.
     Absent,
-    /// Nobody asked for it yet.
-    Unasked,
+    /// The file has not been looked up or downloaded.
+    Unknown,
 }
 
-/// The folder of one model in the cache.
+/// One repository's directory in the Hub cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HubFolder {
+pub struct RepoCache {
     cache: PathBuf,
     name: String,
 }
 
-impl HubFolder {
-    /// The folder of `model` below `cache`; it need not exist.
+impl RepoCache {
+    /// Locates `model` under `cache`. The directory need not exist.
     #[must_use]
-    pub fn of(cache: &Path, model: &HubModel) -> Self {
+    pub fn new(cache: &Path, model: &HubModel) -> Self {
         Self { cache: cache.to_owned(), name: format!("models--{}", model.repo.replace('/', "--")) }
     }
 
-    /// The folder itself.
+    /// Returns the `models--ORG--NAME` directory.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.cache.join(&self.name)
     }
 
-    /// What was fetched of a revision, all of it or a part; `None` when nothing was.
+    /// Returns the revision's snapshot directory if it exists. The snapshot may be incomplete.
     #[must_use]
-    pub fn fetched(&self, revision: &str) -> Option<PathBuf> {
-        Some(self.snapshot(&self.commit(revision)?)).filter(|folder| folder.exists())
+    pub fn cached_snapshot(&self, revision: &str) -> Option<PathBuf> {
+        Some(self.snapshot(&self.commit(revision)?)).filter(|dir| dir.exists())
     }
 
-    /// The file that tells which commit a revision is.
+    /// Returns the file that stores a revision's commit hash.
     #[must_use]
-    pub fn reference(&self, revision: &str) -> PathBuf {
+    pub fn ref_path(&self, revision: &str) -> PathBuf {
         self.path().join("refs").join(revision)
     }
 
-    /// The commit that a revision was when it was fetched; a commit is itself.
+    /// Resolves a revision to a commit hash using the cached refs.
     #[must_use]
     pub fn commit(&self, revision: &str) -> Option<String> {
         let is_commit = |text: &str| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if is_commit(revision) {
             return Some(revision.to_owned());
         }
-        let text = fs::read_to_string(self.reference(revision)).ok()?;
+        let text = fs::read_to_string(self.ref_path(revision)).ok()?;
         Some(text.trim().to_owned()).filter(|text| is_commit(text))
     }
 
-    /// The files of a commit, under their names: what an engine loads.
+    /// Returns a commit's snapshot directory, from which engines load the model.
     #[must_use]
     pub fn snapshot(&self, commit: &str) -> PathBuf {
         self.path().join("snapshots").join(commit)
     }
 
-    /// The content with a digest, which snapshots link to.
+    /// Returns the content-addressed file that snapshots link to.
     #[must_use]
-    pub fn blob(&self, digest: &str) -> PathBuf {
+    pub fn blob_path(&self, digest: &str) -> PathBuf {
         self.path().join("blobs").join(digest)
     }
 
-    /// The file that whoever fetches that content holds locked.
+    /// Returns the file locked while a blob is downloaded.
     #[must_use]
-    pub fn lock(&self, digest: &str) -> PathBuf {
+    pub fn lock_path(&self, digest: &str) -> PathBuf {
         self.cache.join(".locks").join(&self.name).join(format!("{digest}.lock"))
     }
 
-    /// The mark that a commit has no such file.
+    /// Returns the marker recording that `file` does not exist at `commit`.
     #[must_use]
-    pub fn absence(&self, commit: &str, file: &str) -> PathBuf {
+    pub fn no_exist_path(&self, commit: &str, file: &str) -> PathBuf {
         self.path().join(".no_exist").join(commit).join(file)
     }
 
-    /// What is known of a file.
+    /// Looks up `file` at `commit` in the cache.
     #[must_use]
-    pub fn knows(&self, commit: &str, file: &str) -> Known {
+    pub fn file_status(&self, commit: &str, file: &str) -> FileStatus {
         if self.snapshot(commit).join(file).exists() {
-            return Known::Here;
+            return FileStatus::Cached;
         }
-        if self.absence(commit, file).exists() { Known::Absent } else { Known::Unasked }
+        if self.no_exist_path(commit, file).exists() { FileStatus::Absent } else { FileStatus::Unknown }
     }
 }
 
@@ -163,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_an_organisation_and_perhaps_a_revision() {
+    fn parses_repo_and_optional_revision() {
         let model: HubModel = "HuggingFaceTB/SmolLM2-135M-Instruct".parse().unwrap();
         assert_eq!((model.repo(), model.revision()), ("HuggingFaceTB/SmolLM2-135M-Instruct", "main"));
         assert_eq!(model.to_string(), "HuggingFaceTB/SmolLM2-135M-Instruct");
@@ -173,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_and_slips_are_no_names() {
+    fn rejects_paths_and_malformed_names() {
         for text in [
             "",
             "/",
@@ -201,26 +199,26 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_says_which_commit_a_branch_was_and_which_files_it_has() {
+    fn resolves_refs_and_file_status() {
         let cache = tempfile::tempdir().unwrap();
         let model: HubModel = "org/name".parse().unwrap();
-        let folder = HubFolder::of(cache.path(), &model);
-        assert_eq!(folder.path(), cache.path().join("models--org--name"));
+        let repo_cache = RepoCache::new(cache.path(), &model);
+        assert_eq!(repo_cache.path(), cache.path().join("models--org--name"));
         let commit = "0123456789abcdef0123456789abcdef01234567";
-        assert_eq!((folder.commit("main"), folder.commit(commit)), (None, Some(commit.to_owned())));
+        assert_eq!((repo_cache.commit("main"), repo_cache.commit(commit)), (None, Some(commit.to_owned())));
         for (path, text) in [
-            (folder.reference("main"), commit),
-            (folder.snapshot(commit).join("config.json"), "{}"),
-            (folder.absence(commit, "chat_template.jinja"), ""),
+            (repo_cache.ref_path("main"), commit),
+            (repo_cache.snapshot(commit).join("config.json"), "{}"),
+            (repo_cache.no_exist_path(commit, "chat_template.jinja"), ""),
         ] {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        assert_eq!(folder.commit("main").as_deref(), Some(commit));
-        let known = ["config.json", "chat_template.jinja", "tokenizer.json"].map(|file| folder.knows(commit, file));
-        assert_eq!(known, [Known::Here, Known::Absent, Known::Unasked]);
-        let snapshot = folder.fetched("main").unwrap();
-        assert_eq!(snapshot, folder.path().join("snapshots").join(commit));
-        assert_eq!(folder.fetched("v2"), None);
+        assert_eq!(repo_cache.commit("main").as_deref(), Some(commit));
+        let statuses = ["config.json", "chat_template.jinja", "tokenizer.json"].map(|file| repo_cache.file_status(commit, file));
+        assert_eq!(statuses, [FileStatus::Cached, FileStatus::Absent, FileStatus::Unknown]);
+        let snapshot = repo_cache.cached_snapshot("main").unwrap();
+        assert_eq!(snapshot, repo_cache.path().join("snapshots").join(commit));
+        assert_eq!(repo_cache.cached_snapshot("v2"), None);
     }
 }

@@ -1,8 +1,7 @@
-//! Questions to the hub about one model: which commit a revision is, what a file is, its bytes.
+//! HTTP client for the Hub's `/ORG/NAME/resolve/REVISION/FILE` endpoint.
 //!
-//! Called by the rest of [`super`]. Speaks what the hub's own tools speak: `HEAD` and `GET` of `/ORG/NAME/resolve/REVISION/FILE`.
-//! Own, since the hub's Rust client brings a second way of transfer and 122 crates with it; the HTTP client and TLS were here.
-//! Never: sends the token to another address than the endpoint's, though files lie elsewhere and redirects lead there.
+//! The official Rust client would add a second transfer protocol and 122 crates. Redirects are
+//! followed manually so that the token is sent only to the endpoint's origin.
 
 use std::time::Duration;
 
@@ -23,49 +22,44 @@ use super::cache::HubModel;
 use super::HubError;
 use super::HubOptions;
 
-/// Addresses that one question may be sent on to.
-const REDIRECTS_MAX: usize = 10;
-/// Longest wait for a connection.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const MAX_REDIRECTS: usize = 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A file as the hub has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Remote {
-    /// Names the content: SHA-256 of a large file, git's name of a small one.
+pub(super) struct RemoteFile {
+    /// SHA-256 for LFS files, otherwise the Git blob ID.
     pub(super) digest: String,
     /// Bytes.
     pub(super) size: u64,
 }
 
-/// Asks about one model.
-pub(super) struct Client<'a> {
+/// A client for one repository.
+pub(super) struct HubClient<'a> {
     pub(super) options: &'a HubOptions,
     pub(super) model: &'a HubModel,
     http: reqwest::Client,
     token: Option<HeaderValue>,
 }
 
-/// What was asked and where its answer may come from.
-struct Question {
+struct RequestParams {
     method: Method,
-    /// First byte that is wanted.
-    from: u64,
-    /// Also follow to other addresses.
-    anywhere: bool,
-    wait: Duration,
+    /// Start of the requested byte range.
+    offset: u64,
+    follow_cross_origin: bool,
+    timeout: Duration,
 }
 
-impl<'a> Client<'a> {
+impl<'a> HubClient<'a> {
     pub(super) fn new(options: &'a HubOptions, model: &'a HubModel) -> Result<Self, HubError> {
         if options.offline {
-            return Err(away(options, model, "HF_HUB_OFFLINE is set".to_owned()));
+            return Err(unreachable_error(options, model, "HF_HUB_OFFLINE is set".to_owned()));
         }
         let http = reqwest::Client::builder()
-            .connect_timeout(CONNECT_MAX)
+            .connect_timeout(CONNECT_TIMEOUT)
             .redirect(Policy::none())
             .user_agent(concat!("starling/", env!("CARGO_PKG_VERSION")))
             .build()
-            .map_err(|error| away(options, model, plain(&error)))?;
+            .map_err(|error| unreachable_error(options, model, root_cause(&error)))?;
         let token = options.token.as_ref().and_then(|token| HeaderValue::from_str(&format!("Bearer {}", token.0)).ok());
         let token = token.map(|mut value| {
             value.set_sensitive(true);
@@ -74,120 +68,121 @@ impl<'a> Client<'a> {
         Ok(Self { options, model, http, token })
     }
 
-    /// The commit that the revision is now.
-    pub(super) async fn commit(&self) -> Result<String, HubError> {
+    pub(super) async fn resolve_commit(&self) -> Result<String, HubError> {
         let response = self.head(self.model.revision(), "config.json").await?;
-        // A model without the file still tells its commit.
+        // The header is present even if the file does not exist.
         match header(response.headers(), "x-repo-commit") {
             Some(commit) if commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()) => Ok(commit),
-            _ if response.status() == StatusCode::NOT_FOUND => Err(self.no_model()),
-            _ => Err(self.refused("without the header x-repo-commit")),
+            _ if response.status() == StatusCode::NOT_FOUND => Err(self.model_not_found()),
+            _ => Err(self.unexpected_response("missing x-repo-commit header")),
         }
     }
 
-    /// What the hub has under a name; `None` when the commit has no such file.
-    pub(super) async fn look(&self, commit: &str, file: &str) -> Result<Option<Remote>, HubError> {
+    /// Returns a file's digest and size, or `None` if it does not exist at `commit`.
+    pub(super) async fn file_metadata(&self, commit: &str, file: &str) -> Result<Option<RemoteFile>, HubError> {
         let response = self.head(commit, file).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Ok(None);
         }
         let headers = response.headers();
-        let linked = |name, plain: &str| header(headers, name).or_else(|| header(headers, plain));
-        let digest = linked("x-linked-etag", ETAG.as_str());
+        let header_or = |name, fallback: &str| header(headers, name).or_else(|| header(headers, fallback));
+        let digest = header_or("x-linked-etag", ETAG.as_str());
         let digest = digest.map(|tag| tag.trim_start_matches("W/").trim_matches('"').to_owned());
-        // It becomes the name of a file.
+        // The digest is used as a file name.
         let digest = digest.filter(|digest| !digest.is_empty() && digest.bytes().all(|b| b.is_ascii_alphanumeric()));
-        let size = linked("x-linked-size", CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
+        let size = header_or("x-linked-size", CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
         let (Some(digest), Some(size)) = (digest, size) else {
-            return Err(self.refused(&format!("without digest or size of {file}")));
+            return Err(self.unexpected_response(&format!("missing digest or size for {file}")));
         };
-        Ok(Some(Remote { digest, size }))
+        Ok(Some(RemoteFile { digest, size }))
     }
 
-    /// The bytes of a file from `from` on. A server that knows no ranges sends all of them, with status 200.
-    pub(super) async fn read(&self, commit: &str, file: &str, from: u64) -> Result<Response, HubError> {
-        let question = Question { method: Method::GET, from, anywhere: true, wait: self.options.silence };
-        let response = self.ask(commit, file, &question).await?;
-        self.judge(response)
+    /// Requests a file from `offset` on. A server without range support returns the whole file with
+    /// status 200.
+    pub(super) async fn read(&self, commit: &str, file: &str, offset: u64) -> Result<Response, HubError> {
+        let params = RequestParams { method: Method::GET, offset, follow_cross_origin: true, timeout: self.options.read_timeout };
+        let response = self.send(commit, file, &params).await?;
+        self.check_status(response)
     }
 
     async fn head(&self, revision: &str, file: &str) -> Result<Response, HubError> {
-        // The first address tells what a file is; the one it sends on to knows less.
-        let question = Question { method: Method::HEAD, from: 0, anywhere: false, wait: self.options.answer };
-        let response = self.ask(revision, file, &question).await?;
-        self.judge(response)
+        // The metadata headers come from the Hub, not from the storage server it redirects to.
+        let params = RequestParams { method: Method::HEAD, offset: 0, follow_cross_origin: false, timeout: self.options.metadata_timeout };
+        let response = self.send(revision, file, &params).await?;
+        self.check_status(response)
     }
 
-    async fn ask(&self, revision: &str, file: &str, question: &Question) -> Result<Response, HubError> {
+    async fn send(&self, revision: &str, file: &str, params: &RequestParams) -> Result<Response, HubError> {
         let (hub, repo, revision) = (&self.options.endpoint, self.model.repo(), revision.replace('/', "%2F"));
-        let first = Url::parse(&format!("{hub}/{repo}/resolve/{revision}/{file}"));
-        let first = first.map_err(|error| self.away(error.to_string()))?;
-        let mut url = first.clone();
-        for _ in 0..REDIRECTS_MAX {
-            let mut request = self.http.request(question.method.clone(), url.clone());
-            if let Some(token) = self.token.as_ref().filter(|_| url.origin() == first.origin()) {
+        let initial_url = Url::parse(&format!("{hub}/{repo}/resolve/{revision}/{file}"));
+        let initial_url = initial_url.map_err(|error| self.unreachable_error(error.to_string()))?;
+        let mut url = initial_url.clone();
+        for _ in 0..MAX_REDIRECTS {
+            let mut request = self.http.request(params.method.clone(), url.clone());
+            if let Some(token) = self.token.as_ref().filter(|_| url.origin() == initial_url.origin()) {
                 request = request.header(AUTHORIZATION, token.clone());
             }
-            if question.from > 0 {
-                request = request.header(RANGE, format!("bytes={}-", question.from));
+            if params.offset > 0 {
+                request = request.header(RANGE, format!("bytes={}-", params.offset));
             }
-            let answer = tokio::time::timeout(question.wait, request.send()).await;
-            let answer = answer.map_err(|_| self.away(format!("no answer within {} s", question.wait.as_secs())))?;
-            let response = answer.map_err(|error| self.away(plain(&error)))?;
+            let result = tokio::time::timeout(params.timeout, request.send()).await;
+            let result = result.map_err(|_| self.unreachable_error(format!("no response within {} s", params.timeout.as_secs())))?;
+            let response = result.map_err(|error| self.unreachable_error(root_cause(&error)))?;
             let next = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
             let next = next.and_then(|next| url.join(next.to_str().ok()?).ok());
             match next {
-                Some(next) if question.anywhere || next.origin() == url.origin() => url = next,
+                Some(next) if params.follow_cross_origin || next.origin() == url.origin() => url = next,
                 _ => return Ok(response),
             }
         }
-        Err(self.refused("with redirects without end"))
+        Err(self.unexpected_response("too many redirects"))
     }
 
-    /// An answer that says no becomes the error that it means. 404 stays an answer: a file may be absent.
-    fn judge(&self, response: Response) -> Result<Response, HubError> {
+    /// Maps error statuses to `HubError`. A plain 404 passes through, because files may be
+    /// optional.
+    fn check_status(&self, response: Response) -> Result<Response, HubError> {
         let (model, hub) = (self.model.clone(), self.options.endpoint.clone());
         let code = header(response.headers(), "x-error-code").unwrap_or_default();
         match (response.status(), code.as_str()) {
             (_, "GatedRepo") => Err(HubError::Gated { model, hub }),
-            (_, "RevisionNotFound") => Err(HubError::NoRevision { model, hub }),
-            // Whoever may not see a model is told that there is none.
-            (_, "RepoNotFound") | (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => Err(self.no_model()),
+            (_, "RevisionNotFound") => Err(HubError::RevisionNotFound { model, hub }),
+            // The Hub does not distinguish private repositories from missing ones.
+            (_, "RepoNotFound") | (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => Err(self.model_not_found()),
             (StatusCode::NOT_FOUND, _) => Ok(response),
             (status, _) if status.is_success() || status.is_redirection() => Ok(response),
             (status, _) if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                Err(self.away(format!("it answers {status}")))
+                Err(self.unreachable_error(format!("HTTP {status}")))
             }
-            (status, _) => Err(self.refused(&status.to_string())),
+            (status, _) => Err(self.unexpected_response(&status.to_string())),
         }
     }
 
-    fn no_model(&self) -> HubError {
-        HubError::NoModel { model: self.model.clone(), hub: self.options.endpoint.clone() }
+    fn model_not_found(&self) -> HubError {
+        HubError::ModelNotFound { model: self.model.clone(), hub: self.options.endpoint.clone() }
     }
 
-    fn refused(&self, reason: &str) -> HubError {
+    fn unexpected_response(&self, reason: &str) -> HubError {
         let (model, hub) = (self.model.clone(), self.options.endpoint.clone());
-        HubError::Refused { model, hub, reason: reason.to_owned() }
+        HubError::UnexpectedResponse { model, hub, reason: reason.to_owned() }
     }
 
-    /// No answer, or one that may be another in a moment.
-    pub(super) fn away(&self, reason: String) -> HubError {
-        away(self.options, self.model, reason)
+    /// Builds the error for a retryable failure.
+    pub(super) fn unreachable_error(&self, reason: String) -> HubError {
+        unreachable_error(self.options, self.model, reason)
     }
 }
 
-fn away(options: &HubOptions, model: &HubModel, reason: String) -> HubError {
+fn unreachable_error(options: &HubOptions, model: &HubModel, reason: String) -> HubError {
     let (hub, cache) = (options.endpoint.clone(), options.cache.clone());
-    HubError::Away { model: model.clone(), hub, reason, cache }
+    HubError::Unreachable { model: model.clone(), hub, reason, cache }
 }
 
 fn header(headers: &HeaderMap, name: &str) -> Option<String> {
     headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
 }
 
-/// A transport error's innermost cause, without the address: one may carry a signature.
-pub(super) fn plain(error: &reqwest::Error) -> String {
+/// Returns the innermost error message, which omits the possibly signed URL.
+pub(super) fn root_cause(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {
         cause = inner;

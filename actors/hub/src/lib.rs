@@ -1,10 +1,9 @@
-//! Brings a model that is named `ORG/NAME` from the Hugging Face hub into its standard cache, once.
+//! Downloads models from the Hugging Face Hub into the standard Hub cache.
 //!
-//! [`Hub::folder`] is called by a starting node and by `starling fetch`. It decides which files are needed and which of them the
-//! cache has; `client` asks the hub, `download` brings one file. What is cached is used as it is, without asking the hub: a
-//! branch that moves on there changes nothing here, so that all nodes which start again serve what they served.
-//! Never: fetches a file that nobody reads, runs what it fetched, or logs the token. Bounds: each answer and each silence has a
-//! deadline ([`HubOptions`]); a file that breaks off is gone on with, and given up after [`download::TRIES`] tries without news.
+//! [`Hub::snapshot_download`] fetches only the files needed for serving. Cached revisions are not
+//! revalidated, so a restarted node serves the same commit even if the branch has advanced.
+//! Interrupted downloads resume, with bounded retries and the timeouts in [`HubOptions`].
+//! Downloaded content is never executed, and the access token is never logged.
 
 #![forbid(unsafe_code)]
 
@@ -20,199 +19,200 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use self::cache::HubFolder;
+pub use self::cache::RepoCache;
 pub use self::cache::HubModel;
-pub use self::cache::Known;
+pub use self::cache::FileStatus;
 use thiserror::Error;
 
 pub use self::cache::HubModelError;
-use self::client::Client;
-use self::client::Remote;
+use self::client::HubClient;
+use self::client::RemoteFile;
 
-/// The small files, in the order in which they are fetched: what a tokenizer, a chat template and an engine's sizes are made of.
-const TEXTS: [&str; 5] =
+/// Configuration and tokenizer files, in download order.
+const METADATA_FILES: [&str; 5] =
     ["config.json", "generation_config.json", "tokenizer_config.json", "chat_template.jinja", "tokenizer.json"];
-/// The one of them that whoever fetched `tokenizer_config.json` asked for as well.
-const TEMPLATE: &str = "chat_template.jinja";
-/// Lists the weight files of a model that has several.
-const INDEX: &str = "model.safetensors.index.json";
-/// The weights of a model that has one file of them.
-const WEIGHTS: &str = "model.safetensors";
+/// Assumed to have been looked up by any tool that fetched `tokenizer_config.json`.
+const TEMPLATE_FILE: &str = "chat_template.jinja";
+/// Lists the shards of a sharded checkpoint.
+const INDEX_FILE: &str = "model.safetensors.index.json";
+/// Weights of an unsharded checkpoint.
+const WEIGHTS_FILE: &str = "model.safetensors";
 
-/// A secret that shows in no log.
+/// A Hub access token, redacted in debug output.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(pub String);
+pub struct AccessToken(pub String);
 
-impl fmt::Debug for Token {
+impl fmt::Debug for AccessToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(..)")
+        f.write_str("AccessToken(..)")
     }
 }
 
-/// Where the hub and its cache are, as the hub's own tools are told.
+/// Hub endpoint, cache location and timeouts.
 #[derive(Debug, Clone)]
 pub struct HubOptions {
-    /// The hub's address, without a slash at its end.
+    /// Base URL without a trailing slash.
     pub endpoint: String,
-    /// The folder with `models--ORG--NAME`.
+    /// Directory containing the `models--ORG--NAME` entries.
     pub cache: PathBuf,
-    /// Opens private and gated models. Only the endpoint sees it.
-    pub token: Option<Token>,
-    /// Never ask the hub.
+    /// Grants access to private and gated models. Sent only to `endpoint`.
+    pub token: Option<AccessToken>,
+    /// Disables all network requests.
     pub offline: bool,
-    /// Longest wait for an answer about a file.
-    pub answer: Duration,
-    /// Longest silence while a file comes.
-    pub silence: Duration,
-    /// Pause before a broken download is tried again; it doubles.
-    pub pause: Duration,
+    /// Timeout of a file metadata request.
+    pub metadata_timeout: Duration,
+    /// Maximum time without data during a download.
+    pub read_timeout: Duration,
+    /// First retry delay, doubled after each attempt without progress.
+    pub initial_backoff: Duration,
 }
 
-/// What is wanted of a model.
+/// Which of a model's files to download.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum DownloadScope {
     /// Configuration and tokenizer.
-    Texts,
-    /// Those and the weights.
-    Whole,
+    Metadata,
+    /// Configuration, tokenizer and weights.
+    Full,
 }
 
-/// Why a model could not be brought. Each names it and says what would be right.
+/// Why a model download failed.
 #[derive(Debug, Error)]
 pub enum HubError {
-    /// Neither a path nor a model.
+    /// The name is neither a local path nor an accessible repository.
     #[error(
-        "{model}: no such file or folder here, and no such model on {hub}; check the spelling, and for a private one give its token in HF_TOKEN"
+        "{model}: no such local path, and no such model on {hub}; check the spelling, or set HF_TOKEN for a private model"
     )]
-    NoModel {
-        /// The name.
+    ModelNotFound {
+        /// Requested model.
         model: HubModel,
-        /// The hub's address.
+        /// Hub endpoint URL.
         hub: String,
     },
-    /// The model is there, the revision is not.
+    /// The repository has no such revision.
     #[error("{model}: the model on {hub} has no revision {:?}; it must be a branch, a tag or a commit", .model.revision())]
-    NoRevision {
-        /// The name.
+    RevisionNotFound {
+        /// Requested model.
         model: HubModel,
-        /// The hub's address.
+        /// Hub endpoint URL.
         hub: String,
     },
-    /// Its owner wants terms to be accepted first.
+    /// The model requires accepting its terms of use.
     #[error(
-        "{model}: the model is gated: accept its terms at {hub}/{}, then give the token of that account in HF_TOKEN", .model.repo()
+        "{model}: the model is gated: accept its terms at {hub}/{}, then set HF_TOKEN to that account's token", .model.repo()
     )]
     Gated {
-        /// The name.
+        /// Requested model.
         model: HubModel,
-        /// The hub's address.
+        /// Hub endpoint URL.
         hub: String,
     },
-    /// It is another kind of model.
-    #[error("{model}: the model on the hub has no {file}; {need}")]
-    NoFile {
-        /// The name.
+    /// The repository lacks a required file.
+    #[error("{model}: the repository has no {file}; {hint}")]
+    MissingFile {
+        /// Requested model.
         model: HubModel,
-        /// What is missing.
+        /// Name of the missing file.
         file: &'static str,
-        /// What would do.
-        need: &'static str,
+        /// Explains which formats are supported.
+        hint: &'static str,
     },
-    /// No connection, or none that lasts.
-    #[error("{model}: {hub} cannot be reached ({reason}), and the cache {cache} does not have all of the model")]
-    Away {
-        /// The name.
+    /// A connection failure, timeout or transient server error, or offline mode.
+    #[error("{model}: {hub} cannot be reached ({reason}), and the cache {cache} has no complete copy")]
+    Unreachable {
+        /// Requested model.
         model: HubModel,
-        /// The hub's address.
+        /// Hub endpoint URL.
         hub: String,
-        /// What failed.
+        /// Underlying cause.
         reason: String,
-        /// Where it was looked for.
+        /// Cache directory that was searched.
         cache: PathBuf,
     },
-    /// Another answer than one of the above.
-    #[error("{model}: {hub} answers {reason}")]
-    Refused {
-        /// The name.
+    /// The Hub returned an unexpected status or a malformed response.
+    #[error("{model}: unexpected response from {hub}: {reason}")]
+    UnexpectedResponse {
+        /// Requested model.
         model: HubModel,
-        /// The hub's address.
+        /// Hub endpoint URL.
         hub: String,
-        /// The status, or what is wrong with the answer.
+        /// HTTP status or description of the problem.
         reason: String,
     },
-    /// What came is not what the hub has.
-    #[error("{model}: {file} came twice with another checksum than the hub's {digest}; nothing was kept")]
+    /// A download failed checksum verification twice.
+    #[error("{model}: {file} failed checksum verification twice (expected {digest}) and was discarded")]
     Checksum {
-        /// The name.
+        /// Requested model.
         model: HubModel,
-        /// The file.
+        /// Name of the corrupt file.
         file: String,
-        /// What it should be.
+        /// Expected digest.
         digest: String,
     },
     /// The disk is full.
-    #[error("{model}: {file} needs {} MB more than is free in {cache}; make room, or name another folder in HF_HUB_CACHE", .bytes.div_ceil(1_000_000))]
-    Room {
-        /// The name.
+    #[error("{model}: {file} needs {} MB more than is free in {cache}; free up space or set HF_HUB_CACHE to another directory", .bytes.div_ceil(1_000_000))]
+    DiskFull {
+        /// Requested model.
         model: HubModel,
-        /// The file.
+        /// File being downloaded.
         file: String,
-        /// What is missing.
+        /// Additional bytes needed.
         bytes: u64,
-        /// Where.
+        /// Cache directory.
         cache: PathBuf,
     },
     /// The cache cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// Which file.
+        /// Path being accessed.
         path: PathBuf,
-        /// What the system said.
+        /// Underlying I/O error.
         source: std::io::Error,
     },
 }
 
-fn io(path: &Path) -> impl FnOnce(std::io::Error) -> HubError + '_ {
+fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> HubError + '_ {
     move |source| HubError::Io { path: path.to_owned(), source }
 }
 
-/// A hub and its cache on this machine.
+/// A model downloader backed by the local Hub cache.
 #[derive(Debug, Clone)]
 pub struct Hub {
     options: HubOptions,
 }
 
-/// One fetch: a model at one commit.
-struct Fetch<'a> {
-    client: Client<'a>,
-    folder: &'a HubFolder,
+/// The download of one model at one commit.
+struct SnapshotDownload<'a> {
+    client: HubClient<'a>,
+    repo_cache: &'a RepoCache,
     commit: String,
 }
 
 impl Hub {
-    /// Nothing is asked or opened yet.
+    /// Creates a downloader without performing I/O.
     #[must_use]
     pub fn new(options: HubOptions) -> Self {
         Self { options }
     }
 
-    /// The folder with the wanted part of `model`, fetched when the cache does not have it. `heard` gets the share done, 0 to 1.
-    pub async fn folder(
+    /// Returns the snapshot directory of `model`, downloading any missing files. `on_progress`
+    /// receives the completed fraction, 0 to 1.
+    pub async fn snapshot_download(
         &self,
         model: &HubModel,
-        part: Part,
-        heard: &mut (dyn FnMut(f32) + Send),
+        scope: DownloadScope,
+        on_progress: &mut (dyn FnMut(f32) + Send),
     ) -> Result<PathBuf, HubError> {
-        let folder = HubFolder::of(&self.options.cache, model);
-        let commit = folder.commit(model.revision());
-        let cached = commit.as_deref().map_or(Cached::Part, |commit| cached(&folder, commit, part));
-        if let (Cached::Whole, Some(commit)) = (&cached, &commit) {
-            return Ok(folder.snapshot(commit));
+        let repo_cache = RepoCache::new(&self.options.cache, model);
+        let commit = repo_cache.commit(model.revision());
+        let status = commit.as_deref().map_or(SnapshotStatus::Incomplete, |commit| snapshot_status(&repo_cache, commit, scope));
+        if let (SnapshotStatus::Complete, Some(commit)) = (&status, &commit) {
+            return Ok(repo_cache.snapshot(commit));
         }
-        match (self.fetch(model, &folder, commit.clone(), part, heard).await, commit) {
-            (Err(HubError::Away { reason, .. }), Some(commit)) if cached == Cached::Enough => {
-                tracing::info!(%model, reason, "the hub was not asked for files that the model may do without");
-                Ok(folder.snapshot(&commit))
+        match (self.fetch(model, &repo_cache, commit.clone(), scope, on_progress).await, commit) {
+            (Err(HubError::Unreachable { reason, .. }), Some(commit)) if status == SnapshotStatus::Usable => {
+                tracing::info!(%model, reason, "hub is unreachable; using the cached model without checking for optional files");
+                Ok(repo_cache.snapshot(&commit))
             }
             (fetched, _) => fetched,
         }
@@ -221,119 +221,117 @@ impl Hub {
     async fn fetch(
         &self,
         model: &HubModel,
-        folder: &HubFolder,
+        repo_cache: &RepoCache,
         commit: Option<String>,
-        part: Part,
-        heard: &mut (dyn FnMut(f32) + Send),
+        scope: DownloadScope,
+        on_progress: &mut (dyn FnMut(f32) + Send),
     ) -> Result<PathBuf, HubError> {
-        let client = Client::new(&self.options, model)?;
+        let client = HubClient::new(&self.options, model)?;
         let commit = match commit {
             Some(commit) => commit,
-            None => client.commit().await?,
+            None => client.resolve_commit().await?,
         };
-        let fetch = Fetch { client, folder, commit };
-        download::write(&folder.reference(model.revision()), &fetch.commit)?;
-        let texts = fetch.missing(&TEXTS).await?;
-        fetch.bring(texts, &mut |_| {}).await?;
-        fetch.demand("config.json", "a model for transformers or vLLM has one")?;
-        fetch.demand("tokenizer.json", "only tokenizers in this form are supported")?;
-        if part == Part::Whole {
-            let index = fetch.missing(&[INDEX]).await?;
-            fetch.bring(index, &mut |_| {}).await?;
+        let fetch = SnapshotDownload { client, repo_cache, commit };
+        download::write_atomic(&repo_cache.ref_path(model.revision()), &fetch.commit)?;
+        let metadata = fetch.resolve_missing(&METADATA_FILES).await?;
+        fetch.download_files(metadata, &mut |_| {}).await?;
+        fetch.require_file("config.json", "the model must be in Hugging Face transformers format")?;
+        fetch.require_file("tokenizer.json", "only fast tokenizers are supported")?;
+        if scope == DownloadScope::Full {
+            let index = fetch.resolve_missing(&[INDEX_FILE]).await?;
+            fetch.download_files(index, &mut |_| {}).await?;
             let files = weight_files(&fetch.snapshot())?;
-            let files = fetch.missing(&files.iter().map(String::as_str).collect::<Vec<_>>()).await?;
-            fetch.bring(files, heard).await?;
-            if !fetch.snapshot().join(INDEX).exists() {
-                fetch.demand(WEIGHTS, "weights must be safetensors; a GGUF file is given by its path")?;
+            let files = fetch.resolve_missing(&files.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+            fetch.download_files(files, on_progress).await?;
+            if !fetch.snapshot().join(INDEX_FILE).exists() {
+                fetch.require_file(WEIGHTS_FILE, "weights must be safetensors; for a GGUF file, pass its local path")?;
             }
         }
         Ok(fetch.snapshot())
     }
 }
 
-impl Fetch<'_> {
+impl SnapshotDownload<'_> {
     fn snapshot(&self) -> PathBuf {
-        self.folder.snapshot(&self.commit)
+        self.repo_cache.snapshot(&self.commit)
     }
 
-    /// Those files that nobody asked for yet and that the hub has; what it does not have is noted in the cache.
-    async fn missing(&self, files: &[&str]) -> Result<Vec<(String, Remote)>, HubError> {
+    /// Returns metadata for the uncached files that exist on the Hub, and marks nonexistent files
+    /// in the cache.
+    async fn resolve_missing(&self, files: &[&str]) -> Result<Vec<(String, RemoteFile)>, HubError> {
         let mut found = Vec::new();
         for file in files {
-            if self.folder.knows(&self.commit, file) != Known::Unasked {
+            if self.repo_cache.file_status(&self.commit, file) != FileStatus::Unknown {
                 continue;
             }
-            match self.client.look(&self.commit, file).await? {
+            match self.client.file_metadata(&self.commit, file).await? {
                 Some(remote) => found.push(((*file).to_owned(), remote)),
-                None => download::write(&self.folder.absence(&self.commit, file), "")?,
+                None => download::write_atomic(&self.repo_cache.no_exist_path(&self.commit, file), "")?,
             }
         }
         Ok(found)
     }
 
-    /// Downloads files one after the other.
-    async fn bring(&self, files: Vec<(String, Remote)>, heard: &mut (dyn FnMut(f32) + Send)) -> Result<(), HubError> {
+    async fn download_files(&self, files: Vec<(String, RemoteFile)>, on_progress: &mut (dyn FnMut(f32) + Send)) -> Result<(), HubError> {
         let total: u64 = files.iter().map(|(_, remote)| remote.size).sum();
         if total > 10_000_000 {
-            let (model, cache) = (self.client.model, self.folder.path());
-            tracing::info!(%model, mb = total / 1_000_000, cache = %cache.display(), "fetching the model, once");
+            let (model, cache) = (self.client.model, self.repo_cache.path());
+            tracing::info!(%model, mb = total / 1_000_000, cache = %cache.display(), "downloading model");
         }
-        let mut before = 0;
+        let mut done_bytes = 0;
         for (file, remote) in &files {
-            #[expect(clippy::cast_precision_loss, reason = "a share for people")]
-            let mut told = |bytes: u64| heard((before + bytes) as f32 / total.max(1) as f32);
-            download::bring(self, file, remote, &mut told).await?;
-            before += remote.size;
+            #[expect(clippy::cast_precision_loss, reason = "progress is approximate")]
+            let mut on_bytes = |bytes: u64| on_progress((done_bytes + bytes) as f32 / total.max(1) as f32);
+            download::download_file(self, file, remote, &mut on_bytes).await?;
+            done_bytes += remote.size;
         }
         Ok(())
     }
 
-    fn demand(&self, file: &'static str, need: &'static str) -> Result<(), HubError> {
-        let there = self.snapshot().join(file).exists();
+    fn require_file(&self, file: &'static str, hint: &'static str) -> Result<(), HubError> {
+        let exists = self.snapshot().join(file).exists();
         let model = self.client.model.clone();
-        if there { Ok(()) } else { Err(HubError::NoFile { model, file, need }) }
+        if exists { Ok(()) } else { Err(HubError::MissingFile { model, file, hint }) }
     }
 }
 
 /// How much of a commit is in the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cached {
-    /// All that there is.
-    Whole,
-    /// What cannot be done without; whoever fetched it did not ask for the rest.
-    Enough,
-    /// Less.
-    Part,
+enum SnapshotStatus {
+    Complete,
+    /// Required files are cached, but some optional files were never looked up.
+    Usable,
+    Incomplete,
 }
 
-fn cached(folder: &HubFolder, commit: &str, part: Part) -> Cached {
-    let is = |file: &str, known: Known| folder.knows(commit, file) == known;
-    let weights = || {
-        let files = weight_files(&folder.snapshot(commit)).unwrap_or_else(|_| vec![INDEX.to_owned()]);
-        files.iter().all(|file| is(file, Known::Here))
+fn snapshot_status(repo_cache: &RepoCache, commit: &str, scope: DownloadScope) -> SnapshotStatus {
+    let has_status = |file: &str, status: FileStatus| repo_cache.file_status(commit, file) == status;
+    let has_weights = || {
+        let files = weight_files(&repo_cache.snapshot(commit)).unwrap_or_else(|_| vec![INDEX_FILE.to_owned()]);
+        files.iter().all(|file| has_status(file, FileStatus::Cached))
     };
-    if !is("config.json", Known::Here) || !is("tokenizer.json", Known::Here) || (part == Part::Whole && !weights()) {
-        return Cached::Part;
+    if !has_status("config.json", FileStatus::Cached) || !has_status("tokenizer.json", FileStatus::Cached) || (scope == DownloadScope::Full && !has_weights()) {
+        return SnapshotStatus::Incomplete;
     }
-    let asked = |file: &&str| **file == *TEMPLATE || !is(file, Known::Unasked);
-    if TEXTS.iter().all(asked) { Cached::Whole } else { Cached::Enough }
+    let is_resolved = |file: &&str| **file == *TEMPLATE_FILE || !has_status(file, FileStatus::Unknown);
+    if METADATA_FILES.iter().all(is_resolved) { SnapshotStatus::Complete } else { SnapshotStatus::Usable }
 }
 
-/// The weight files that a snapshot's index lists; without an index the one there is.
+/// Returns the shards listed in the index, or the single weight file if there is no index.
 fn weight_files(snapshot: &Path) -> Result<Vec<String>, HubError> {
-    let path = snapshot.join(INDEX);
+    let path = snapshot.join(INDEX_FILE);
     if !path.exists() {
-        return Ok(vec![WEIGHTS.to_owned()]);
+        return Ok(vec![WEIGHTS_FILE.to_owned()]);
     }
-    let text = std::fs::read_to_string(&path).map_err(io(&path))?;
+    let text = std::fs::read_to_string(&path).map_err(io_error(&path))?;
     let index: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
     let listed = index["weight_map"].as_object().into_iter().flat_map(|map| map.values());
     let files: BTreeSet<String> = listed.filter_map(|file| file.as_str().map(str::to_owned)).collect();
-    // A name with a path could point anywhere.
-    let plain = |file: &String| file.ends_with(".safetensors") && !file.contains('/') && !file.starts_with('.');
-    if files.is_empty() || !files.iter().all(plain) {
-        let wrong = std::io::Error::new(std::io::ErrorKind::InvalidData, "weight_map must name safetensors files");
-        return Err(io(&path)(wrong));
+    // Prevents path traversal.
+    let is_safe_name = |file: &String| file.ends_with(".safetensors") && !file.contains('/') && !file.starts_with('.');
+    if files.is_empty() || !files.iter().all(is_safe_name) {
+        let error = std::io::Error::new(std::io::ErrorKind::InvalidData, "weight_map must name safetensors files");
+        return Err(io_error(&path)(error));
     }
     Ok(files.into_iter().collect())
 }

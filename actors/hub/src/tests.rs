@@ -1,4 +1,4 @@
-//! A server in the test plays the hub and the place where its large files lie.
+//! Tests downloads against a mock Hub and storage server.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,29 +26,26 @@ use super::*;
 const COMMIT: &str = "12fd25f77366fa6b3b4b768ec3050bf629380bac";
 const NAME: &str = "org/tiny";
 
-/// What the hub has and how it fails.
+/// Repository contents and injected failures.
 #[derive(Default)]
-struct Shelf {
+struct MockRepo {
     files: BTreeMap<String, Vec<u8>>,
-    /// Bytes after which each next download of weights breaks off.
-    breaks: Mutex<Vec<usize>>,
-    /// Answers every request so: status and `x-error-code`.
-    refuses: Option<(StatusCode, &'static str)>,
-    /// Sends weights from their beginning whatever is asked.
-    rangeless: bool,
-    /// Sends other weights than it says.
-    wrong: bool,
-    /// Says that weights have this many bytes.
-    claims: Option<u64>,
+    /// Byte counts after which successive weight downloads disconnect, last entry first.
+    disconnect_after: Mutex<Vec<usize>>,
+    /// Status and `x-error-code` returned for every request.
+    error_response: Option<(StatusCode, &'static str)>,
+    ignore_range: bool,
+    /// Serves weights that do not match their digest.
+    corrupt: bool,
+    advertised_size: Option<u64>,
     /// `METHOD FILE` of each request to the hub and `FILE RANGE` of each to the store.
-    asked: Mutex<Vec<String>>,
-    /// Where large files lie.
-    store: String,
+    requests: Mutex<Vec<String>>,
+    store_url: String,
 }
 
 /// The hub on one port, its store on another.
-struct Served {
-    shelf: Arc<Shelf>,
+struct MockHub {
+    repo: Arc<MockRepo>,
     endpoint: String,
     cache: tempfile::TempDir,
     _servers: JoinSet<io::Result<()>>,
@@ -58,274 +55,273 @@ fn weights() -> Vec<u8> {
     (0..300_000u32).map(|i| (i * 31 % 251) as u8).collect()
 }
 
-/// What a model of one weight file has.
-fn shelf() -> Shelf {
+/// Returns a repository with a single weight file.
+fn mock_repo() -> MockRepo {
     let texts = [("config.json", "{}"), ("tokenizer_config.json", "{\"a\":1}"), ("tokenizer.json", "{\"b\":2}")];
     let mut files: BTreeMap<_, _> =
         texts.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec())).collect();
-    files.insert(WEIGHTS.to_owned(), weights());
-    Shelf { files, ..Shelf::default() }
+    files.insert(WEIGHTS_FILE.to_owned(), weights());
+    MockRepo { files, ..MockRepo::default() }
 }
 
 fn hex(digest: &[u8]) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-async fn hub(State(shelf): State<Arc<Shelf>>, request: Request) -> Response {
+async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
     let path = request.uri().path().to_owned();
     let file = path.rsplit('/').next().unwrap_or_default();
-    shelf.asked.lock().unwrap().push(format!("{} {file}", request.method()));
+    repo.requests.lock().unwrap().push(format!("{} {file}", request.method()));
     assert_eq!(request.headers()[header::AUTHORIZATION], "Bearer hf_secret");
-    if let Some((status, code)) = shelf.refuses {
+    if let Some((status, code)) = repo.error_response {
         return (status, [("x-error-code", code)]).into_response();
     }
-    // Small files are sent on to another path of the same address, as the real hub does.
+    // Like the real Hub, small files redirect within the same origin.
     if let Some(rest) = path.strip_prefix("/cached/") {
-        let content = shelf.files[rest].clone();
+        let content = repo.files[rest].clone();
         let digest = [format!("blob {}\0", content.len()).as_bytes(), &content].concat();
         let digest = hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY, &digest).as_ref());
         let tag = format!("W/\"{digest}\"");
         let size = content.len().to_string();
-        let told = [("etag", tag.as_str()), ("x-repo-commit", COMMIT), ("content-length", &size)];
-        return (told, content).into_response();
+        let headers = [("etag", tag.as_str()), ("x-repo-commit", COMMIT), ("content-length", &size)];
+        return (headers, content).into_response();
     }
     let revision = path.strip_prefix("/org/tiny/resolve/").and_then(|rest| rest.split('/').next());
     assert!(matches!(revision, Some("main" | COMMIT | "refs%2Fpr%2F1")), "{path}");
-    let Some(content) = shelf.files.get(file) else {
+    let Some(content) = repo.files.get(file) else {
         return (StatusCode::NOT_FOUND, [("x-error-code", "EntryNotFound"), ("x-repo-commit", COMMIT)]).into_response();
     };
     if !file.ends_with(".safetensors") {
         return (StatusCode::TEMPORARY_REDIRECT, [("location", format!("/cached/{file}"))]).into_response();
     }
     let digest = hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, content).as_ref());
-    let size = shelf.claims.unwrap_or(content.len() as u64).to_string();
-    let told = [
-        ("location", format!("{}/{file}?signature=s", shelf.store)),
+    let size = repo.advertised_size.unwrap_or(content.len() as u64).to_string();
+    let headers = [
+        ("location", format!("{}/{file}?signature=s", repo.store_url)),
         ("x-linked-etag", format!("\"{digest}\"")),
         ("x-linked-size", size),
         ("x-repo-commit", COMMIT.to_owned()),
     ];
-    (StatusCode::FOUND, told).into_response()
+    (StatusCode::FOUND, headers).into_response()
 }
 
-async fn store(State(shelf): State<Arc<Shelf>>, method: Method, headers: HeaderMap, request: Request) -> Response {
-    assert_eq!((method, headers.get(header::AUTHORIZATION)), (Method::GET, None), "the token stays at the hub");
+async fn store(State(repo): State<Arc<MockRepo>>, method: Method, headers: HeaderMap, request: Request) -> Response {
+    assert_eq!((method, headers.get(header::AUTHORIZATION)), (Method::GET, None), "the token must not reach the storage server");
     let file = request.uri().path().trim_start_matches('/');
     let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok()).unwrap_or("-");
-    shelf.asked.lock().unwrap().push(format!("{file} {range}"));
+    repo.requests.lock().unwrap().push(format!("{file} {range}"));
     let from = range.strip_prefix("bytes=").and_then(|range| range.strip_suffix('-')?.parse().ok());
-    let from: usize = from.filter(|_| !shelf.rangeless).unwrap_or(0);
-    let mut rest = shelf.files[file][from..].to_vec();
-    if shelf.wrong {
+    let from: usize = from.filter(|_| !repo.ignore_range).unwrap_or(0);
+    let mut rest = repo.files[file][from..].to_vec();
+    if repo.corrupt {
         rest[0] ^= 1;
     }
     let size = rest.len();
-    let end = shelf.breaks.lock().unwrap().pop();
+    let end = repo.disconnect_after.lock().unwrap().pop();
     let sent = stream::iter([Ok(Bytes::from(rest[..end.unwrap_or(size)].to_vec()))]);
-    // The bytes are on their way when the connection breaks.
-    let broken = stream::iter(end).then(|_| async {
+    // Yield so that the data is flushed before the disconnect.
+    let disconnect = stream::iter(end).then(|_| async {
         tokio::task::yield_now().await;
-        Err(io::Error::other("pulled the plug"))
+        Err(io::Error::other("injected disconnect"))
     });
     let status = if from > 0 { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let headers =
         [("content-length", size.to_string()), ("content-range", format!("bytes {from}-{}/{size}", from + size))];
-    (status, headers, Body::from_stream(sent.chain(broken))).into_response()
+    (status, headers, Body::from_stream(sent.chain(disconnect))).into_response()
 }
 
-impl Served {
-    async fn new(mut shelf: Shelf) -> Self {
-        let (front, back) =
+impl MockHub {
+    async fn new(mut repo: MockRepo) -> Self {
+        let (hub_listener, store_listener) =
             (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let endpoint = format!("http://{}", front.local_addr().unwrap());
-        shelf.store = format!("http://{}", back.local_addr().unwrap());
-        let shelf = Arc::new(shelf);
+        let endpoint = format!("http://{}", hub_listener.local_addr().unwrap());
+        repo.store_url = format!("http://{}", store_listener.local_addr().unwrap());
+        let repo = Arc::new(repo);
         let mut servers = JoinSet::new();
         let (hub, store) = (axum::Router::new().fallback(hub), axum::Router::new().fallback(store));
-        servers.spawn(axum::serve(front, hub.with_state(shelf.clone())).into_future());
-        servers.spawn(axum::serve(back, store.with_state(shelf.clone())).into_future());
-        Self { shelf, endpoint, cache: tempfile::tempdir().unwrap(), _servers: servers }
+        servers.spawn(axum::serve(hub_listener, hub.with_state(repo.clone())).into_future());
+        servers.spawn(axum::serve(store_listener, store.with_state(repo.clone())).into_future());
+        Self { repo, endpoint, cache: tempfile::tempdir().unwrap(), _servers: servers }
     }
 
     fn options(&self) -> HubOptions {
-        let second = Duration::from_secs(20);
+        let timeout = Duration::from_secs(20);
         HubOptions {
             endpoint: self.endpoint.clone(),
             cache: self.cache.path().to_owned(),
-            token: Some(Token("hf_secret".to_owned())),
+            token: Some(AccessToken("hf_secret".to_owned())),
             offline: false,
-            answer: second,
-            silence: second,
-            pause: Duration::from_millis(1),
+            metadata_timeout: timeout,
+            read_timeout: timeout,
+            initial_backoff: Duration::from_millis(1),
         }
     }
 
-    async fn get(&self, part: Part) -> Result<PathBuf, HubError> {
-        Hub::new(self.options()).folder(&NAME.parse().unwrap(), part, &mut |_| {}).await
+    async fn get(&self, scope: DownloadScope) -> Result<PathBuf, HubError> {
+        Hub::new(self.options()).snapshot_download(&NAME.parse().unwrap(), scope, &mut |_| {}).await
     }
 
-    /// What was asked since the last time.
-    fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut self.shelf.asked.lock().unwrap())
+    fn take_requests(&self) -> Vec<String> {
+        std::mem::take(&mut self.repo.requests.lock().unwrap())
     }
 
-    fn blobs(&self) -> usize {
+    fn blob_count(&self) -> usize {
         fs::read_dir(self.cache.path().join("models--org--tiny/blobs")).map_or(0, Iterator::count)
     }
 }
 
 #[tokio::test]
-async fn a_model_comes_once_into_the_layout_of_the_hubs_own_tools() {
-    let served = Served::new(shelf()).await;
-    let mut shares = Vec::new();
-    let hub = Hub::new(served.options());
-    let folder = hub.folder(&NAME.parse().unwrap(), Part::Whole, &mut |share| shares.push(share)).await.unwrap();
-    let model = served.cache.path().join("models--org--tiny");
-    assert_eq!(folder, model.join("snapshots").join(COMMIT));
-    assert_eq!(fs::read(folder.join(WEIGHTS)).unwrap(), weights());
-    assert!(fs::read_link(folder.join(WEIGHTS)).unwrap().starts_with("../../blobs"));
+async fn downloads_once_into_standard_cache_layout() {
+    let server = MockHub::new(mock_repo()).await;
+    let mut progress = Vec::new();
+    let hub = Hub::new(server.options());
+    let snapshot = hub.snapshot_download(&NAME.parse().unwrap(), DownloadScope::Full, &mut |fraction| progress.push(fraction)).await.unwrap();
+    let model = server.cache.path().join("models--org--tiny");
+    assert_eq!(snapshot, model.join("snapshots").join(COMMIT));
+    assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
+    assert!(fs::read_link(snapshot.join(WEIGHTS_FILE)).unwrap().starts_with("../../blobs"));
     assert_eq!(fs::read_to_string(model.join("refs/main")).unwrap(), COMMIT);
     assert!(model.join(".no_exist").join(COMMIT).join("generation_config.json").exists());
-    assert_eq!(served.blobs(), 4);
-    assert!(shares.is_sorted() && shares.last() == Some(&1.0), "{shares:?}");
-    served.asked();
-    served.get(Part::Whole).await.unwrap();
-    assert_eq!(served.asked(), [""; 0], "what is cached needs no hub");
+    assert_eq!(server.blob_count(), 4);
+    assert!(progress.is_sorted() && progress.last() == Some(&1.0), "{progress:?}");
+    server.take_requests();
+    server.get(DownloadScope::Full).await.unwrap();
+    assert_eq!(server.take_requests(), [""; 0], "a cached model needs no requests");
 }
 
 #[tokio::test]
-async fn an_engine_elsewhere_gets_no_weights_and_a_revision_keeps_its_name() {
-    let served = Served::new(shelf()).await;
-    let folder = served.get(Part::Texts).await.unwrap();
-    assert!(folder.join("tokenizer.json").exists() && !folder.join(WEIGHTS).exists());
-    assert!(served.asked().iter().all(|asked| !asked.contains("safetensors")));
-    let hub = Hub::new(served.options());
-    let again = hub.folder(&format!("{NAME}@refs/pr/1").parse().unwrap(), Part::Texts, &mut |_| {}).await.unwrap();
-    assert_eq!(again, folder, "the same commit");
-    assert!(served.cache.path().join("models--org--tiny/refs/refs/pr/1").exists());
+async fn metadata_scope_skips_weights_and_records_revision() {
+    let server = MockHub::new(mock_repo()).await;
+    let snapshot = server.get(DownloadScope::Metadata).await.unwrap();
+    assert!(snapshot.join("tokenizer.json").exists() && !snapshot.join(WEIGHTS_FILE).exists());
+    assert!(server.take_requests().iter().all(|request| !request.contains("safetensors")));
+    let hub = Hub::new(server.options());
+    let again = hub.snapshot_download(&format!("{NAME}@refs/pr/1").parse().unwrap(), DownloadScope::Metadata, &mut |_| {}).await.unwrap();
+    assert_eq!(again, snapshot, "the same commit");
+    assert!(server.cache.path().join("models--org--tiny/refs/refs/pr/1").exists());
 }
 
 #[tokio::test]
-async fn a_download_that_breaks_off_goes_on_where_it_was() {
-    let served = Served::new(Shelf { breaks: Mutex::new(vec![50_000, 0, 100_000]), ..shelf() }).await;
-    let folder = served.get(Part::Whole).await.unwrap();
-    assert_eq!(fs::read(folder.join(WEIGHTS)).unwrap(), weights());
-    let asked: Vec<String> = served.asked().into_iter().filter(|asked| asked.starts_with(WEIGHTS)).collect();
+async fn interrupted_download_resumes() {
+    let server = MockHub::new(MockRepo { disconnect_after: Mutex::new(vec![50_000, 0, 100_000]), ..mock_repo() }).await;
+    let snapshot = server.get(DownloadScope::Full).await.unwrap();
+    assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
+    let requests: Vec<String> = server.take_requests().into_iter().filter(|request| request.starts_with(WEIGHTS_FILE)).collect();
     let from = ["-", "bytes=100000-", "bytes=100000-", "bytes=150000-"];
-    assert_eq!(asked, from.map(|range| format!("{WEIGHTS} {range}")));
+    assert_eq!(requests, from.map(|range| format!("{WEIGHTS_FILE} {range}")));
 }
 
 #[tokio::test]
-async fn one_that_keeps_breaking_is_given_up_and_the_next_start_goes_on() {
-    let served = Served::new(Shelf { breaks: Mutex::new([vec![0; 5], vec![7_000]].concat()), ..shelf() }).await;
-    let error = served.get(Part::Whole).await.unwrap_err();
-    assert!(matches!(error, HubError::Away { .. }), "{error}");
-    served.shelf.breaks.lock().unwrap().clear();
-    served.asked();
-    served.get(Part::Whole).await.unwrap();
-    assert!(served.asked().contains(&format!("{WEIGHTS} bytes=7000-")));
+async fn download_fails_after_max_attempts_and_resumes_later() {
+    let server = MockHub::new(MockRepo { disconnect_after: Mutex::new([vec![0; 5], vec![7_000]].concat()), ..mock_repo() }).await;
+    let error = server.get(DownloadScope::Full).await.unwrap_err();
+    assert!(matches!(error, HubError::Unreachable { .. }), "{error}");
+    server.repo.disconnect_after.lock().unwrap().clear();
+    server.take_requests();
+    server.get(DownloadScope::Full).await.unwrap();
+    assert!(server.take_requests().contains(&format!("{WEIGHTS_FILE} bytes=7000-")));
 }
 
 #[tokio::test]
-async fn a_server_without_ranges_sends_everything_again() {
-    let served = Served::new(Shelf { breaks: Mutex::new(vec![100_000]), rangeless: true, ..shelf() }).await;
-    let folder = served.get(Part::Whole).await.unwrap();
-    assert_eq!(fs::read(folder.join(WEIGHTS)).unwrap(), weights());
+async fn download_restarts_without_range_support() {
+    let server = MockHub::new(MockRepo { disconnect_after: Mutex::new(vec![100_000]), ignore_range: true, ..mock_repo() }).await;
+    let snapshot = server.get(DownloadScope::Full).await.unwrap();
+    assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
 }
 
 #[tokio::test]
-async fn wrong_bytes_are_not_kept() {
-    let served = Served::new(Shelf { wrong: true, ..shelf() }).await;
-    let error = served.get(Part::Whole).await.unwrap_err();
-    assert!(matches!(&error, HubError::Checksum { file, .. } if file == WEIGHTS), "{error}");
-    assert_eq!(served.blobs(), 3, "the small files alone");
+async fn corrupt_download_is_discarded() {
+    let server = MockHub::new(MockRepo { corrupt: true, ..mock_repo() }).await;
+    let error = server.get(DownloadScope::Full).await.unwrap_err();
+    assert!(matches!(&error, HubError::Checksum { file, .. } if file == WEIGHTS_FILE), "{error}");
+    assert_eq!(server.blob_count(), 3, "only metadata files remain");
 }
 
 #[tokio::test]
-async fn a_wrong_part_that_somebody_left_is_replaced() {
-    let served = Served::new(shelf()).await;
-    served.get(Part::Texts).await.unwrap();
+async fn corrupt_partial_file_is_replaced() {
+    let server = MockHub::new(mock_repo()).await;
+    server.get(DownloadScope::Metadata).await.unwrap();
     let digest = hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &weights()).as_ref());
-    let blobs = served.cache.path().join("models--org--tiny/blobs");
-    fs::write(blobs.join(format!("{digest}.incomplete")), [0; 1_000]).unwrap();
-    let folder = served.get(Part::Whole).await.unwrap();
-    assert_eq!(fs::read(folder.join(WEIGHTS)).unwrap(), weights());
+    let blobs_dir = server.cache.path().join("models--org--tiny/blobs");
+    fs::write(blobs_dir.join(format!("{digest}.incomplete")), [0; 1_000]).unwrap();
+    let snapshot = server.get(DownloadScope::Full).await.unwrap();
+    assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
 }
 
 #[tokio::test]
-async fn several_weight_files_are_those_of_the_index() {
-    let mut shelf = shelf();
+async fn downloads_shards_listed_in_index() {
+    let mut repo = mock_repo();
     let index = r#"{"weight_map": {"a": "m-1.safetensors", "b": "m-2.safetensors", "c": "m-1.safetensors"}}"#;
-    shelf.files.remove(WEIGHTS);
-    shelf.files.insert(INDEX.to_owned(), index.into());
-    shelf.files.insert("m-1.safetensors".to_owned(), vec![1; 10]);
-    shelf.files.insert("m-2.safetensors".to_owned(), vec![2; 10]);
-    let served = Served::new(shelf).await;
-    let folder = served.get(Part::Whole).await.unwrap();
-    assert_eq!(fs::read(folder.join("m-2.safetensors")).unwrap(), [2; 10]);
-    served.asked();
-    served.get(Part::Whole).await.unwrap();
-    assert_eq!(served.asked(), [""; 0]);
+    repo.files.remove(WEIGHTS_FILE);
+    repo.files.insert(INDEX_FILE.to_owned(), index.into());
+    repo.files.insert("m-1.safetensors".to_owned(), vec![1; 10]);
+    repo.files.insert("m-2.safetensors".to_owned(), vec![2; 10]);
+    let server = MockHub::new(repo).await;
+    let snapshot = server.get(DownloadScope::Full).await.unwrap();
+    assert_eq!(fs::read(snapshot.join("m-2.safetensors")).unwrap(), [2; 10]);
+    server.take_requests();
+    server.get(DownloadScope::Full).await.unwrap();
+    assert_eq!(server.take_requests(), [""; 0]);
 }
 
 #[tokio::test]
-async fn two_nodes_that_start_together_fetch_once() {
-    let served = Served::new(shelf()).await;
-    let (one, two) = tokio::join!(served.get(Part::Whole), served.get(Part::Whole));
+async fn concurrent_downloads_fetch_weights_once() {
+    let server = MockHub::new(mock_repo()).await;
+    let (one, two) = tokio::join!(server.get(DownloadScope::Full), server.get(DownloadScope::Full));
     assert_eq!(one.unwrap(), two.unwrap());
-    assert_eq!(served.asked().iter().filter(|asked| asked.starts_with(WEIGHTS)).count(), 1);
+    assert_eq!(server.take_requests().iter().filter(|request| request.starts_with(WEIGHTS_FILE)).count(), 1);
 }
 
 #[tokio::test]
-async fn refusals_say_what_to_do() {
-    for (status, code, says) in [
+async fn http_errors_have_actionable_messages() {
+    for (status, code, expected) in [
         (StatusCode::FORBIDDEN, "GatedRepo", "accept its terms"),
-        (StatusCode::UNAUTHORIZED, "RepoNotFound", "no such file or folder here, and no such model"),
+        (StatusCode::UNAUTHORIZED, "RepoNotFound", "no such local path, and no such model"),
         (StatusCode::FORBIDDEN, "", "no such model"),
         (StatusCode::NOT_FOUND, "RevisionNotFound", "no revision \"main\""),
         (StatusCode::SERVICE_UNAVAILABLE, "", "503"),
         (StatusCode::IM_A_TEAPOT, "", "418"),
     ] {
-        let served = Served::new(Shelf { refuses: Some((status, code)), ..shelf() }).await;
-        let error = served.get(Part::Whole).await.unwrap_err().to_string();
-        assert!(error.starts_with(NAME) && error.contains(says) && !error.contains("hf_secret"), "{error}");
+        let server = MockHub::new(MockRepo { error_response: Some((status, code)), ..mock_repo() }).await;
+        let error = server.get(DownloadScope::Full).await.unwrap_err().to_string();
+        assert!(error.starts_with(NAME) && error.contains(expected) && !error.contains("hf_secret"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_model_of_another_kind_is_refused_by_what_it_lacks() {
-    for (file, says) in
-        [(WEIGHTS, "GGUF"), ("tokenizer.json", "tokenizers in this form"), ("config.json", "config.json")]
+async fn missing_required_file_is_reported() {
+    for (file, expected) in
+        [(WEIGHTS_FILE, "GGUF"), ("tokenizer.json", "fast tokenizers"), ("config.json", "config.json")]
     {
-        let mut shelf = shelf();
-        shelf.files.remove(file);
-        let error = Served::new(shelf).await.get(Part::Whole).await.unwrap_err();
-        assert!(error.to_string().contains(file) && error.to_string().contains(says), "{error}");
+        let mut repo = mock_repo();
+        repo.files.remove(file);
+        let error = MockHub::new(repo).await.get(DownloadScope::Full).await.unwrap_err();
+        assert!(error.to_string().contains(file) && error.to_string().contains(expected), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_disk_that_is_too_small_is_told_before_the_download() {
-    let served = Served::new(Shelf { claims: Some(1 << 60), ..shelf() }).await;
-    let error = served.get(Part::Whole).await.unwrap_err();
-    assert!(matches!(error, HubError::Room { .. }) && error.to_string().contains("make room"), "{error}");
-    assert!(served.asked().iter().all(|asked| !asked.starts_with(WEIGHTS)));
+async fn insufficient_disk_space_fails_before_download() {
+    let server = MockHub::new(MockRepo { advertised_size: Some(1 << 60), ..mock_repo() }).await;
+    let error = server.get(DownloadScope::Full).await.unwrap_err();
+    assert!(matches!(error, HubError::DiskFull { .. }) && error.to_string().contains("free up space"), "{error}");
+    assert!(server.take_requests().iter().all(|request| !request.starts_with(WEIGHTS_FILE)));
 }
 
 #[tokio::test]
-async fn without_the_hub_the_cache_has_to_do() {
-    let served = Served::new(shelf()).await;
-    let away =
-        |offline| Hub::new(HubOptions { endpoint: "http://127.0.0.1:1".to_owned(), offline, ..served.options() });
+async fn unreachable_hub_falls_back_to_cache() {
+    let server = MockHub::new(mock_repo()).await;
+    let unreachable_hub =
+        |offline| Hub::new(HubOptions { endpoint: "http://127.0.0.1:1".to_owned(), offline, ..server.options() });
     let model: HubModel = NAME.parse().unwrap();
     for offline in [false, true] {
-        let error = away(offline).folder(&model, Part::Whole, &mut |_| {}).await.unwrap_err().to_string();
+        let error = unreachable_hub(offline).snapshot_download(&model, DownloadScope::Full, &mut |_| {}).await.unwrap_err().to_string();
         assert!(error.contains("cannot be reached") && error.contains("the cache"), "{error}");
     }
-    // Another tool fetched it and never asked for a file that the model does not have.
-    let folder = served.get(Part::Whole).await.unwrap();
-    fs::remove_dir_all(served.cache.path().join("models--org--tiny/.no_exist")).unwrap();
+    // Simulates a cache written by a tool that never looked up the optional files.
+    let snapshot = server.get(DownloadScope::Full).await.unwrap();
+    fs::remove_dir_all(server.cache.path().join("models--org--tiny/.no_exist")).unwrap();
     for offline in [false, true] {
-        assert_eq!(away(offline).folder(&model, Part::Whole, &mut |_| {}).await.unwrap(), folder);
+        assert_eq!(unreachable_hub(offline).snapshot_download(&model, DownloadScope::Full, &mut |_| {}).await.unwrap(), snapshot);
     }
 }

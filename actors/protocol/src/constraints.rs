@@ -1,6 +1,5 @@
-//! Per-request routing constraints: a pinned worker, label selectors, taint tolerations, revision and LoRA adapter.
-//!
-//! A selector is limited to [`TERMS_MAX`] terms and [`SELECTOR_BYTES_MAX`] bytes.
+//! Per-request routing constraints: a pinned worker, label selectors, taint tolerations, revision
+//! and LoRA adapter.
 
 use std::collections::BTreeMap;
 
@@ -8,35 +7,35 @@ use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::WorkerId;
 
-/// Labels of a worker: those of its node and those of its instance.
+/// A worker's node labels merged with its instance labels.
 pub type Labels = BTreeMap<String, String>;
 
-/// Terms of a selector.
-pub const TERMS_MAX: usize = 16;
-/// Bytes of a selector.
-pub const SELECTOR_BYTES_MAX: usize = 512;
-/// The label that tells which weights a worker has of its model.
-pub const REVISION: &str = "revision";
-/// A label of this beginning tells by the rest of its name which LoRA adapter a worker has.
-pub const ADAPTER: &str = "adapter.";
-/// A label with this beginning keeps requests away that do not tolerate it by the rest of its name.
-pub const TAINT: &str = "taint.";
+/// Maximum number of terms in a label selector.
+pub const MAX_SELECTOR_TERMS: usize = 16;
+/// Maximum length of a label selector.
+pub const MAX_SELECTOR_BYTES: usize = 512;
+/// Label holding the revision of a worker's model weights.
+pub const REVISION_LABEL: &str = "revision";
+/// A label `adapter.NAME` advertises the LoRA adapter `NAME`.
+pub const ADAPTER_LABEL_PREFIX: &str = "adapter.";
+/// A label `taint.NAME` excludes requests that do not tolerate `NAME`.
+pub const TAINT_LABEL_PREFIX: &str = "taint.";
 
-/// See the module. Empty wishes leave everything to the policy.
+/// Restricts which workers may serve a request. The default allows any untainted worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wishes {
-    /// Only this worker.
+pub struct RoutingConstraints {
+    /// Pins the request to this worker.
     pub worker: Option<WorkerId>,
-    /// Only workers whose labels fit this [`Selector`]; empty for any.
-    pub select: String,
-    /// Taints that are borne; `*` bears all.
-    pub tolerate: Vec<String>,
-    /// The decision is told in the reply.
-    pub receipt: bool,
-    /// Only workers of this revision of the model, by their label [`REVISION`].
+    /// A [`LabelSelector`] expression. Empty matches every worker.
+    pub selector: String,
+    /// Tolerated taints; `*` tolerates all.
+    pub tolerations: Vec<String>,
+    /// Whether to include the decision record in the route reply.
+    pub explain: bool,
+    /// Required value of the worker's [`REVISION_LABEL`].
     #[serde(default)]
     pub revision: Option<String>,
-    /// Only workers that have this LoRA adapter, by a label that begins with [`ADAPTER`].
+    /// LoRA adapter that the worker must advertise.
     #[serde(default)]
     pub adapter: Option<String>,
     /// The request queues while its tenant holds this percentage of the model's sequence slots.
@@ -44,107 +43,107 @@ pub struct Wishes {
     pub tenant_slots_percent: Option<u8>,
 }
 
-impl Wishes {
-    /// What is asked for, for the message that nobody has it; `None` when any worker would do.
+impl RoutingConstraints {
+    /// Describes the constraints for a "no worker that ..." error. Returns `None` if unrestricted.
     #[must_use]
-    pub fn limits(&self) -> Option<String> {
-        let mut said = Vec::new();
-        said.extend(self.worker.as_ref().map(|worker| format!("is {worker}")));
-        said.extend((!self.select.is_empty()).then(|| format!("has the labels {:?}", self.select)));
-        said.extend(self.revision.as_ref().map(|revision| format!("has revision {revision:?} of it")));
-        said.extend(self.adapter.as_ref().map(|adapter| format!("has its adapter {adapter:?}")));
-        (!said.is_empty()).then(|| said.join(" and "))
+    pub fn describe(&self) -> Option<String> {
+        let mut clauses = Vec::new();
+        clauses.extend(self.worker.as_ref().map(|worker| format!("is {worker}")));
+        clauses.extend((!self.selector.is_empty()).then(|| format!("has the labels {:?}", self.selector)));
+        clauses.extend(self.revision.as_ref().map(|revision| format!("has revision {revision:?}")));
+        clauses.extend(self.adapter.as_ref().map(|adapter| format!("has adapter {adapter:?}")));
+        (!clauses.is_empty()).then(|| clauses.join(" and "))
     }
 
-    /// Whether it is for some workers only.
+    /// Returns whether a worker, selector, revision or adapter is required.
     #[must_use]
-    pub fn limit(&self) -> bool {
-        self.worker.is_some() || !self.select.is_empty() || self.revision.is_some() || self.adapter.is_some()
+    pub fn is_restricted(&self) -> bool {
+        self.worker.is_some() || !self.selector.is_empty() || self.revision.is_some() || self.adapter.is_some()
     }
 
-    /// Whether a worker of these labels may have the request, as far as wishes go.
+    /// Returns whether the worker satisfies every constraint.
     #[must_use]
-    pub fn allow(&self, worker: &WorkerId, labels: &Labels) -> bool {
-        self.worker.as_ref().is_none_or(|wanted| wanted == worker)
+    pub fn allows(&self, worker: &WorkerId, labels: &Labels) -> bool {
+        self.worker.as_ref().is_none_or(|pinned| pinned == worker)
             && self.tolerates(labels)
-            && self.revised(labels)
-            && self.adapted(labels)
-            && (self.select.is_empty() || Selector::parse(&self.select).is_ok_and(|selector| selector.fits(labels)))
+            && self.matches_revision(labels)
+            && self.matches_adapter(labels)
+            && (self.selector.is_empty() || LabelSelector::parse(&self.selector).is_ok_and(|selector| selector.matches(labels)))
     }
 
-    /// Whether a worker of these labels has the revision that is asked for, if one is.
+    /// Returns whether `labels` match the required revision, if any.
     #[must_use]
-    pub fn revised(&self, labels: &Labels) -> bool {
-        self.revision.is_none() || labels.get(REVISION) == self.revision.as_ref()
+    pub fn matches_revision(&self, labels: &Labels) -> bool {
+        self.revision.is_none() || labels.get(REVISION_LABEL) == self.revision.as_ref()
     }
 
-    /// Whether a worker of these labels has the adapter that is asked for, if one is.
+    /// Returns whether `labels` advertise the required adapter, if any.
     #[must_use]
-    pub fn adapted(&self, labels: &Labels) -> bool {
-        let has = |name: &String| labels.keys().any(|key| key.strip_prefix(ADAPTER) == Some(name));
-        self.adapter.as_ref().is_none_or(has)
+    pub fn matches_adapter(&self, labels: &Labels) -> bool {
+        let has_adapter = |name: &String| labels.keys().any(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX) == Some(name));
+        self.adapter.as_ref().is_none_or(has_adapter)
     }
 
-    /// Whether every taint among these labels is borne.
+    /// Returns whether every taint in `labels` is tolerated.
     #[must_use]
     pub fn tolerates(&self, labels: &Labels) -> bool {
-        let borne = |taint: &str| self.tolerate.iter().any(|known| known == taint || known == "*");
-        labels.keys().filter_map(|key| key.strip_prefix(TAINT)).all(borne)
+        let is_tolerated = |taint: &str| self.tolerations.iter().any(|toleration| toleration == taint || toleration == "*");
+        labels.keys().filter_map(|key| key.strip_prefix(TAINT_LABEL_PREFIX)).all(is_tolerated)
     }
 }
 
-/// Which labels a worker must have: `zone=north|south, gpu, !spot, tier!=dev`, all of them.
+/// A conjunction of label requirements, such as `zone=north|south, gpu, !spot, tier!=dev`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Selector {
-    terms: Vec<Term>,
+pub struct LabelSelector {
+    terms: Vec<SelectorTerm>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Term {
+struct SelectorTerm {
     key: String,
-    /// Any of these; `None` for any value at all.
+    /// Accepted values; `None` only tests that the key exists.
     values: Option<Vec<String>>,
-    not: bool,
+    negated: bool,
 }
 
-impl Selector {
-    /// Reads a selector.
+impl LabelSelector {
+    /// Parses a comma-separated list of terms.
     ///
     /// # Errors
-    /// A sentence that says which term is wrong and what would be right.
+    /// Returns a user-facing message if a term is invalid or the selector is too large.
     pub fn parse(text: &str) -> Result<Self, String> {
-        if text.len() > SELECTOR_BYTES_MAX {
-            return Err(format!("has {} bytes, at most {SELECTOR_BYTES_MAX} are possible", text.len()));
+        if text.len() > MAX_SELECTOR_BYTES {
+            return Err(format!("has {} bytes; the limit is {MAX_SELECTOR_BYTES}", text.len()));
         }
         let terms = text.split(',').map(str::trim).map(|term| {
-            Term::parse(term).ok_or_else(|| {
-                format!("{term:?} is no term; write KEY, !KEY, KEY=VALUE, KEY!=VALUE or KEY=A|B, joined by commas")
+            SelectorTerm::parse(term).ok_or_else(|| {
+                format!("{term:?} is not a valid term; use KEY, !KEY, KEY=VALUE, KEY!=VALUE or KEY=A|B, separated by commas")
             })
         });
-        let terms: Vec<Term> = terms.collect::<Result<_, _>>()?;
-        if terms.len() > TERMS_MAX {
-            return Err(format!("has {} terms, at most {TERMS_MAX} are possible", terms.len()));
+        let terms: Vec<SelectorTerm> = terms.collect::<Result<_, _>>()?;
+        if terms.len() > MAX_SELECTOR_TERMS {
+            return Err(format!("has {} terms; the limit is {MAX_SELECTOR_TERMS}", terms.len()));
         }
         Ok(Self { terms })
     }
 
-    /// Whether all terms hold.
+    /// Returns whether `labels` satisfy every term.
     #[must_use]
-    pub fn fits(&self, labels: &Labels) -> bool {
+    pub fn matches(&self, labels: &Labels) -> bool {
         self.terms.iter().all(|term| {
             let value = labels.get(&term.key);
-            let holds = match &term.values {
+            let is_match = match &term.values {
                 None => value.is_some(),
                 Some(values) => value.is_some_and(|value| values.contains(value)),
             };
-            holds != term.not
+            is_match != term.negated
         })
     }
 }
 
-impl Term {
+impl SelectorTerm {
     fn parse(text: &str) -> Option<Self> {
-        let (key, values, not) = match text.split_once('=') {
+        let (key, values, negated) = match text.split_once('=') {
             None => match text.strip_prefix('!') {
                 Some(key) => (key, None, true),
                 None => (text, None, false),
@@ -155,9 +154,9 @@ impl Term {
             },
         };
         let key = key.trim();
-        let good = !key.is_empty() && !key.contains(['!', '|', '=']) && !key.contains(char::is_whitespace);
+        let is_valid = !key.is_empty() && !key.contains(['!', '|', '=']) && !key.contains(char::is_whitespace);
         let values = values.map(|values| values.split('|').map(|value| value.trim().to_owned()).collect());
-        good.then(|| Self { key: key.to_owned(), values, not })
+        is_valid.then(|| Self { key: key.to_owned(), values, negated })
     }
 }
 
@@ -173,46 +172,46 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_asks_for_labels_and_against_them() {
+    fn selector_supports_positive_and_negated_terms() {
         let north = labels(&[("zone", "north"), ("gpu", "h200")]);
-        let fits = |text: &str| Selector::parse(text).expect(text).fits(&north);
-        for good in ["zone=north", "zone=south|north", "gpu", "!spot", "zone!=south", "gpu, zone=north,!spot", "x!=y"] {
-            assert!(fits(good), "{good}");
+        let matches = |text: &str| LabelSelector::parse(text).expect(text).matches(&north);
+        for matching in ["zone=north", "zone=south|north", "gpu", "!spot", "zone!=south", "gpu, zone=north,!spot", "x!=y"] {
+            assert!(matches(matching), "{matching}");
         }
-        for bad in ["zone=south", "!gpu", "spot", "zone!=north", "gpu,zone=south", "zone="] {
-            assert!(!fits(bad), "{bad}");
+        for non_matching in ["zone=south", "!gpu", "spot", "zone!=north", "gpu,zone=south", "zone="] {
+            assert!(!matches(non_matching), "{non_matching}");
         }
-        for wrong in ["", ",", "=north", "a b", "!!x", "!a=b", "a=b,,c"] {
-            assert!(Selector::parse(wrong).is_err(), "{wrong:?}");
+        for invalid in ["", ",", "=north", "a b", "!!x", "!a=b", "a=b,,c"] {
+            assert!(LabelSelector::parse(invalid).is_err(), "{invalid:?}");
         }
-        assert!(Selector::parse(&"a,".repeat(20)).is_err() && Selector::parse(&"a".repeat(600)).is_err());
+        assert!(LabelSelector::parse(&"a,".repeat(20)).is_err() && LabelSelector::parse(&"a".repeat(600)).is_err());
     }
 
     #[test]
-    fn wishes_say_who_may_have_a_request() {
+    fn constraints_filter_workers() {
         let worker = |index| WorkerId { node: NodeId::new("n").expect("name"), index };
         let tainted = labels(&[("taint.batch", "yes"), ("zone", "north")]);
-        let open = Wishes::default();
-        assert!(open.allow(&worker(0), &Labels::new()) && !open.allow(&worker(0), &tainted));
-        assert_eq!(open.limits(), None);
-        let bears = Wishes { tolerate: vec!["batch".to_owned()], select: "zone=north".to_owned(), ..open.clone() };
-        assert!(bears.allow(&worker(0), &tainted) && !bears.allow(&worker(0), &Labels::new()));
-        assert!(Wishes { tolerate: vec!["*".to_owned()], ..open.clone() }.allow(&worker(0), &tainted));
+        let unconstrained = RoutingConstraints::default();
+        assert!(unconstrained.allows(&worker(0), &Labels::new()) && !unconstrained.allows(&worker(0), &tainted));
+        assert_eq!(unconstrained.describe(), None);
+        let tolerant = RoutingConstraints { tolerations: vec!["batch".to_owned()], selector: "zone=north".to_owned(), ..unconstrained.clone() };
+        assert!(tolerant.allows(&worker(0), &tainted) && !tolerant.allows(&worker(0), &Labels::new()));
+        assert!(RoutingConstraints { tolerations: vec!["*".to_owned()], ..unconstrained.clone() }.allows(&worker(0), &tainted));
         let adapter = labels(&[("adapter.law", "yes"), ("adapterless", "yes")]);
-        let wants = |name: &str| Wishes { adapter: Some(name.to_owned()), ..open.clone() };
-        assert!(open.allow(&worker(0), &adapter) && wants("law").allow(&worker(0), &adapter));
-        assert!(!wants("less").allow(&worker(0), &adapter) && !wants("law").allow(&worker(0), &Labels::new()));
-        assert!(wants("law").limit() && wants("law").limits().expect("limits").contains("law"));
-        let pinned = Wishes { worker: Some(worker(1)), ..open };
-        assert!(pinned.allow(&worker(1), &Labels::new()) && !pinned.allow(&worker(0), &Labels::new()));
-        assert!(pinned.limits().expect("limits").contains("n/1"));
+        let with_adapter = |name: &str| RoutingConstraints { adapter: Some(name.to_owned()), ..unconstrained.clone() };
+        assert!(unconstrained.allows(&worker(0), &adapter) && with_adapter("law").allows(&worker(0), &adapter));
+        assert!(!with_adapter("less").allows(&worker(0), &adapter) && !with_adapter("law").allows(&worker(0), &Labels::new()));
+        assert!(with_adapter("law").is_restricted() && with_adapter("law").describe().expect("limits").contains("law"));
+        let pinned = RoutingConstraints { worker: Some(worker(1)), ..unconstrained };
+        assert!(pinned.allows(&worker(1), &Labels::new()) && !pinned.allows(&worker(0), &Labels::new()));
+        assert!(pinned.describe().expect("limits").contains("n/1"));
     }
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in ".{0,40}") {
-            if let Ok(selector) = Selector::parse(&text) {
-                prop_assert!(selector.fits(&Labels::new()) || !selector.terms.is_empty());
+        fn selector_parsing_never_panics(text in ".{0,40}") {
+            if let Ok(selector) = LabelSelector::parse(&text) {
+                prop_assert!(selector.matches(&Labels::new()) || !selector.terms.is_empty());
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The record of a routing decision: candidate scores, the selected worker and the request's measured outcome.
+//! The record of a routing decision: candidate scores, the selected worker and the request's
+//! measured outcome.
 
 use crate::disagg::KvSource;
 use crate::load::TierRates;
@@ -9,111 +10,112 @@ use starling_ids::RequestId;
 use starling_ids::WorkerId;
 use std::time::Duration;
 
-/// Candidates written down per decision, the chosen one always among them.
-pub const CANDIDATES_MAX: usize = 8;
+/// Maximum number of candidates in a record, including the selected one.
+pub const MAX_RECORDED_CANDIDATES: usize = 8;
 
-/// One candidate as it was judged.
+/// A candidate worker's load and cost at decision time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Judged {
-    /// Who.
+pub struct CandidateScore {
+    /// Candidate worker.
     pub worker: WorkerId,
-    /// In which life.
+    /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Prefix blocks expected in its cache.
+    /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,
-    /// Sequences in flight there.
+    /// Sequences in flight on the worker.
     pub in_flight: u32,
-    /// Prompt tokens queued there.
+    /// Prompt tokens awaiting prefill on the worker.
     pub queued_tokens: u64,
-    /// Its cost, in the unit of the policy (milliseconds for `starling`).
+    /// Total cost in the policy's unit (milliseconds for `starling`).
     pub cost: f64,
-    /// The cost by its terms.
+    /// Breakdown of `cost` by named term.
     pub terms: Vec<(String, f64)>,
-    /// Time to the first token there as it was predicted, milliseconds, whatever the policy looks at.
+    /// Predicted time to first token, recorded regardless of the policy.
     #[serde(default)]
     pub ttft_ms: f64,
-    /// What it has on its slower tiers; `None` when there is nothing of the prompt.
+    /// Prefix hits in the worker's offload tiers, if any.
     #[serde(default)]
-    pub lower: Option<Lower>,
+    pub lower: Option<OffloadEstimate>,
 }
 
-/// What a candidate has of the prompt on its slower tiers, and what was assumed of them.
+/// A candidate's prefix hits in its offload tiers and the rates used to estimate their cost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Lower {
-    /// Blocks in the host's memory that follow those on the device.
+pub struct OffloadEstimate {
+    /// Blocks in host memory that extend the prefix cached on the device.
     pub host_blocks: u32,
-    /// Blocks on disk that follow.
+    /// Blocks on disk that extend the prefix further.
     pub disk_blocks: u32,
-    /// Those of them that it is expected to load.
+    /// Host and disk blocks that the worker is expected to onboard.
     pub loaded: u32,
-    /// Their speed by its own report.
+    /// Tier read times reported by the worker.
     pub rates: TierRates,
 }
 
-/// What came of a decision, as the client of the worker saw it.
+/// The result of a routed request, as measured by the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct RequestOutcome {
     /// Prompt tokens taken from the cache.
     pub cached_tokens: u32,
-    /// Tokens in the answer, all choices together.
+    /// Output tokens across all choices.
     pub answer_tokens: u32,
-    /// From the question to its first token, milliseconds.
+    /// Time from submission to the first token.
     pub ttft_ms: f64,
-    /// From the question to its end, milliseconds.
+    /// Time from submission to completion.
     pub total_ms: f64,
-    /// How often it had to go on elsewhere.
+    /// Number of failovers after losing a worker.
     pub resumed: u32,
 }
 
-/// One decision.
+/// Explains one routing decision. Field names are part of the public JSON output.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Receipt {
-    /// For which request.
+pub struct DecisionRecord {
+    /// ID of the routed request.
     pub request: RequestId,
-    /// By which policy.
+    /// Name of the routing policy.
     pub policy: String,
-    /// When, since the shard's node began to decide.
+    /// Decision time, relative to the start of the router node.
     pub at: Duration,
-    /// Workers of the model.
+    /// Number of workers serving the model.
     pub workers: u32,
     /// Tokens in the prompt.
     pub prompt_tokens: u32,
     /// The cheapest candidates, cheapest first.
-    pub candidates: Vec<Judged>,
-    /// Index of the chosen one in `candidates`.
+    pub candidates: Vec<CandidateScore>,
+    /// Index of the selected worker in `candidates`.
     pub chosen: usize,
-    /// How many were as good as the cheapest.
+    /// Number of candidates treated as tied for the lowest cost.
     pub near_equals: usize,
-    /// What came of it; `None` while it runs, or when it was refused or lost.
-    pub outcome: Option<Outcome>,
-    /// Workers passed over because they keep failing, each with `open` or `half-open`.
+    /// `None` while the request runs, or if it was rejected or failed.
+    pub outcome: Option<RequestOutcome>,
+    /// Workers skipped by their circuit breaker, with its state: `open` or `half-open`.
     #[serde(default)]
     pub cut_off: Vec<(WorkerId, String)>,
-    /// How long the request waited for a worker with room, milliseconds.
+    /// Time spent in the router queue.
     #[serde(default)]
     pub waited_ms: f64,
-    /// Who answers and where its first blocks come from, when that is another worker.
+    /// The decode worker and the remote source of its KV blocks, if there is one.
     #[serde(default)]
     pub source: Option<(WorkerId, KvSource)>,
-    /// Milliseconds that another candidate would have been faster, by what was known afterwards. `None` unless the decision
-    /// was one of those that are looked into.
+    /// How much faster the best candidate would have been in hindsight. Set only for sampled
+    /// decisions.
     #[serde(default)]
     pub regret_ms: Option<f64>,
-    /// It was asked to go on elsewhere: where that would be best, and how long a step took here and would take there, milliseconds.
+    /// Set if rebalancing requested a migration: the best target, then the step times in
+    /// milliseconds on the source and the target.
     #[serde(default)]
     pub shifted: Option<(WorkerId, f64, f64)>,
-    /// What it waited for, in a few words; empty when it did not wait.
+    /// Why the request was queued; empty if it was not.
     #[serde(default)]
     pub waited_for: String,
 }
 
-impl Receipt {
-    /// With so many candidates at most, the chosen one among them.
+impl DecisionRecord {
+    /// Keeps at most `max_candidates` candidates, always including the selected one.
     #[must_use]
-    pub fn brief(mut self, candidates: usize) -> Self {
-        if self.candidates.len() > candidates.max(1) && self.chosen < self.candidates.len() {
+    pub fn truncate_candidates(mut self, max_candidates: usize) -> Self {
+        if self.candidates.len() > max_candidates.max(1) && self.chosen < self.candidates.len() {
             let chosen = self.candidates.remove(self.chosen);
-            self.candidates.truncate(candidates.max(1) - 1);
+            self.candidates.truncate(max_candidates.max(1) - 1);
             self.chosen = self.chosen.min(self.candidates.len());
             self.candidates.insert(self.chosen, chosen);
         }

@@ -1,37 +1,38 @@
-//! Collects the routing decisions of one request, one per worker that accepted it. Local to a process.
+//! Collects the routing decisions of one request, one per worker that accepted it. Local to a
+//! process.
 
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-use crate::decision::Outcome;
-use crate::decision::Receipt;
+use crate::decision::RequestOutcome;
+use crate::decision::DecisionRecord;
 
-/// See the module. Clones share what is in it.
+/// A request's decision records. Clones share the same list.
 #[derive(Debug, Clone, Default)]
-pub struct Slip(Arc<Mutex<Vec<Receipt>>>);
+pub struct DecisionTrace(Arc<Mutex<Vec<DecisionRecord>>>);
 
-impl Slip {
-    /// What is known so far, in the order of the decisions. Empty when no router shard could be asked.
+impl DecisionTrace {
+    /// Returns the records in decision order. Empty if no router shard was reachable.
     #[must_use]
-    pub fn receipts(&self) -> Vec<Receipt> {
+    pub fn records(&self) -> Vec<DecisionRecord> {
         self.lock().clone()
     }
 
-    /// Writes a decision down.
-    pub fn push(&self, receipt: Receipt) {
-        self.lock().push(receipt);
+    /// Appends a record.
+    pub fn push(&self, record: DecisionRecord) {
+        self.lock().push(record);
     }
 
-    /// Adds what came of the last one.
-    pub fn ended(&self, outcome: Outcome) {
+    /// Sets the outcome of the latest record.
+    pub fn set_outcome(&self, outcome: RequestOutcome) {
         if let Some(last) = self.lock().last_mut() {
             last.outcome = Some(outcome);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Receipt>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<DecisionRecord>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,5 @@
-//! Disaggregated prefill and decode: worker roles, KV transfer cost and the remote source of KV blocks.
+//! Disaggregated prefill and decode: worker roles, KV transfer cost and the remote source of KV
+//! blocks.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -7,34 +8,34 @@ use starling_ids::WorkerId;
 use std::fmt;
 use std::str::FromStr;
 
-/// What a worker is for.
+/// The inference phases that a worker runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Computes prompts and answers.
+pub enum WorkerRole {
+    /// Aggregated serving: runs both prefill and decode.
     #[default]
     Both,
-    /// Computes prompts for others; whole requests only when there is nobody else.
+    /// Prefills for other workers. Serves whole requests only if no other worker can.
     Prefill,
-    /// Computes answers; long prompts are computed by others when there are any.
+    /// Decodes, and delegates long prompts to prefill workers when available.
     Decode,
 }
 
-impl Role {
-    /// Whether it computes prompts for others.
+impl WorkerRole {
+    /// Returns whether the role prefills for other workers.
     #[must_use]
-    pub const fn prefills(self) -> bool {
+    pub const fn can_prefill(self) -> bool {
         matches!(self, Self::Both | Self::Prefill)
     }
 
-    /// Whether it takes requests.
+    /// Returns whether the role generates output tokens.
     #[must_use]
-    pub const fn decodes(self) -> bool {
+    pub const fn can_decode(self) -> bool {
         matches!(self, Self::Both | Self::Decode)
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for WorkerRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Both => "both",
@@ -44,61 +45,62 @@ impl fmt::Display for Role {
     }
 }
 
-/// A word that is no role.
+/// An unrecognized worker role name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no role; roles are prefill, decode and both")]
-pub struct NoRole(String);
+#[error("invalid role `{0}`; expected prefill, decode or both")]
+pub struct ParseRoleError(String);
 
-impl FromStr for Role {
-    type Err = NoRole;
+impl FromStr for WorkerRole {
+    type Err = ParseRoleError;
 
-    fn from_str(text: &str) -> Result<Self, NoRole> {
+    fn from_str(text: &str) -> Result<Self, ParseRoleError> {
         match text {
             "both" => Ok(Self::Both),
             "prefill" => Ok(Self::Prefill),
             "decode" => Ok(Self::Decode),
-            other => Err(NoRole(other.to_owned())),
+            other => Err(ParseRoleError(other.to_owned())),
         }
     }
 }
 
-/// How fast blocks come to a worker, as it tells.
+/// A worker's reported rate for inbound KV transfers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct KvLink {
-    /// Bytes of one of its blocks; 0 when its blocks cannot be reached.
+pub struct KvTransferRate {
+    /// Size of one KV block; 0 if the engine does not support transfers.
     pub block_bytes: u64,
-    /// Learned speed of transfers to its node.
+    /// Estimated bandwidth to the worker's node.
     pub bytes_per_ms: f64,
 }
 
-impl KvLink {
-    /// Milliseconds that so many blocks take; none when they cannot come.
+impl KvTransferRate {
+    /// Estimates the time to transfer `blocks` blocks. Returns `None` if transfers are unavailable.
     #[must_use]
     pub fn transfer_ms(&self, blocks: u32) -> Option<f64> {
-        let known = self.block_bytes > 0 && self.bytes_per_ms > 0.0;
+        let can_transfer = self.block_bytes > 0 && self.bytes_per_ms > 0.0;
         // Below 2^52 bytes, so exact.
-        known.then(|| self.block_bytes as f64 * f64::from(blocks) / self.bytes_per_ms)
+        can_transfer.then(|| self.block_bytes as f64 * f64::from(blocks) / self.bytes_per_ms)
     }
 }
 
-/// Another worker that computes a prompt, or holds the beginning of it.
+/// A remote worker that prefills a prompt or supplies a cached prefix of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvSource {
-    /// Who.
+    /// The KV producer.
     pub worker: WorkerId,
-    /// In which life.
+    /// Incarnation of the producer's node.
     pub incarnation: Incarnation,
-    /// It computes the prompt and its first token; else it gives what it has.
+    /// If set, the producer prefills the prompt and samples the first token. Otherwise it sends
+    /// only cached blocks.
     pub compute: bool,
-    /// Leading blocks of the prompt that are expected from there.
+    /// Number of prefix blocks expected from the producer.
     pub blocks: u32,
-    /// Of those that it gives, the ones that it must read from its host's memory first.
+    /// How many of `blocks` the producer must first onboard from host memory.
     #[serde(default)]
     pub host: u32,
-    /// Of those that it gives, the ones that it must read from its disk first.
+    /// How many of `blocks` the producer must first onboard from disk.
     #[serde(default)]
     pub disk: u32,
-    /// Milliseconds that this reading is expected to take, beside the transfer.
+    /// Estimated onboarding time, excluding the transfer.
     #[serde(default)]
     pub reading_ms: u32,
 }

@@ -2,73 +2,72 @@
 
 use starling_ids::EndpointName;
 
-/// Where a worker takes requests.
+/// Accepts generation requests for a worker.
 #[must_use]
 pub fn worker_generate(index: u16) -> EndpointName {
-    valid(&format!("starling/worker-{index}/generate"))
+    endpoint_name(&format!("starling/worker-{index}/generate"))
 }
 
-/// Where a worker's KV events and load reports are subscribed to.
+/// Streams a worker's KV events and load reports.
 #[must_use]
 pub fn worker_events(index: u16) -> EndpointName {
-    valid(&format!("starling/worker-{index}/events"))
+    endpoint_name(&format!("starling/worker-{index}/events"))
 }
 
-/// Where a worker's KV blocks are asked for.
+/// Serves a worker's KV blocks to other workers.
 #[must_use]
 pub fn worker_kv(index: u16) -> EndpointName {
-    valid(&format!("starling/worker-{index}/kv"))
+    endpoint_name(&format!("starling/worker-{index}/kv"))
 }
 
-/// Receives a control command for the workers of a node. Panics unless `command` is a valid name segment.
+/// Receives a control command for the workers of a node. Panics unless `command` is a valid name
+/// segment.
 #[must_use]
 pub fn worker_command(command: &'static str) -> EndpointName {
-    valid(&format!("starling/workers/{command}"))
+    endpoint_name(&format!("starling/workers/{command}"))
 }
 
-/// Where a router shard is asked.
+/// Accepts route requests for a router shard.
 #[must_use]
 pub fn router_route() -> EndpointName {
-    valid("starling/router/route")
+    endpoint_name("starling/router/route")
 }
 
 /// Grants leases on a tenant's token quota.
 #[must_use]
 pub fn router_quota() -> EndpointName {
-    valid("starling/router/quota")
+    endpoint_name("starling/router/quota")
 }
 
 /// Reports a router's traffic counters to planners.
 #[must_use]
 pub fn router_traffic() -> EndpointName {
-    valid("starling/router/traffic")
+    endpoint_name("starling/router/traffic")
 }
 
-/// The index in a worker's generate endpoint; `None` of any other name.
+/// Parses the worker index from a generate endpoint. Returns `None` for other endpoints.
 #[must_use]
 pub fn worker_index(endpoint: &EndpointName) -> Option<u16> {
-    let middle = endpoint.as_str().strip_prefix("starling/worker-")?.strip_suffix("/generate")?;
-    let index = middle.parse().ok()?;
+    let digits = endpoint.as_str().strip_prefix("starling/worker-")?.strip_suffix("/generate")?;
+    let index = digits.parse().ok()?;
     (worker_generate(index) == *endpoint).then_some(index)
 }
 
-fn valid(name: &str) -> EndpointName {
-    EndpointName::new(name).unwrap_or_else(|error| unreachable!("names in this file follow the rule: {error}"))
+fn endpoint_name(name: &str) -> EndpointName {
+    EndpointName::new(name).unwrap_or_else(|error| unreachable!("invalid built-in endpoint name: {error}"))
 }
 
-/// The operation of a router node that tells its decisions about a request: takes the request's id as text, answers
-/// `Vec<Receipt>`.
-pub const OP_RECEIPTS: &str = "router/receipts";
+/// Router operation: takes a request ID as text and returns its `Vec<DecisionRecord>`.
+pub const OP_EXPLAIN: &str = "router/receipts";
 
-/// The operation of a router node that tells its newest decisions: takes how many (u32), answers
-/// `Vec<(ModelId, Duration, Receipt)>`, newest first, with how long ago each was taken.
-pub const OP_NEWEST: &str = "router/newest";
+/// Router operation: takes a `u32` count and returns recent decisions with their age as
+/// `Vec<(ModelId, Duration, DecisionRecord)>`, newest first.
+pub const OP_RECENT_DECISIONS: &str = "router/newest";
 
-/// The operation of a router node that tells what its planner said last: takes nothing, answers `Vec<PlanRow>`, a row for each
-/// model that it leads.
+/// Router operation: returns the latest plan for each model that the node's planner leads.
 pub const OP_PLAN: &str = "planner/plan";
 
-/// The operation of a worker node that tells the caches of its workers: takes nothing, answers `Vec<CacheRow>`.
+/// Worker operation: returns KV cache statistics for each worker and tier.
 pub const OP_CACHES: &str = "worker/caches";
 
 #[cfg(test)]
@@ -76,10 +75,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_is_found_by_its_own_name_only() {
+    fn worker_index_parses_only_canonical_generate_endpoints() {
         assert_eq!(worker_index(&worker_generate(0)), Some(0));
         assert_eq!(worker_index(&worker_generate(u16::MAX)), Some(u16::MAX));
-        for other in [worker_events(1), worker_kv(1), router_route(), valid("starling/worker-01/generate")] {
+        for other in [worker_events(1), worker_kv(1), router_route(), endpoint_name("starling/worker-01/generate")] {
             assert_eq!(worker_index(&other), None, "{other}");
         }
     }

@@ -8,7 +8,7 @@ use crate::sampling::FinishReason;
 use crate::sampling::SampledToken;
 use crate::sampling::SamplingParams;
 use crate::sampling::StopParams;
-use crate::structured_output::Guide;
+use crate::structured_output::StructuredOutput;
 use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::AttemptId;
@@ -19,185 +19,190 @@ use starling_ids::WorkerId;
 use starling_kv::hash::HashSeed;
 use thiserror::Error;
 
-/// The time left of a request without a total timeout: never reached, yet safe to add to any clock.
+/// Timeout for requests without a deadline: never reached, but safe to add to any clock.
 pub const NO_DEADLINE: Duration = Duration::from_secs(365 * 86_400);
 
-/// One request after validation: token ids and numbers, no text.
+/// A validated, tokenized generation request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GenerateSpec {
-    /// The model, as served.
+    /// Served model name.
     pub model: ModelId,
     /// Token ids of the prompt.
     pub prompt: Vec<TokenId>,
-    /// Independent answers, 1 to 16. Answer `i` samples with `sampling.seed + i`.
+    /// Number of independent outputs, 1 to 16. Choice `i` samples with `sampling.seed + i`.
     pub choices: u32,
-    /// How tokens are chosen.
+    /// Sampling parameters shared by all choices.
     pub sampling: SamplingParams,
-    /// When an answer ends.
+    /// Stop conditions for each choice.
     pub stop: StopParams,
-    /// Log-probabilities, as [`starling_engine::SequenceRequest::logprobs`].
+    /// Number of top log-probabilities to return per token; `None` disables log-probabilities.
     pub logprobs: Option<u8>,
-    /// Cache salt: requests of different salts never share blocks.
+    /// Requests with different salts never share KV blocks.
     pub cache_salt: Option<String>,
-    /// The LoRA adapter to compute with; `None` for the model as it is. Requests of different adapters never share blocks.
+    /// LoRA adapter, or `None` for the base model. Requests with different adapters never share KV
+    /// blocks.
     #[serde(default)]
     pub adapter: Option<String>,
-    /// What each answer has said, when a request that broke on another worker goes on here; empty for a new one.
+    /// Output already generated for each choice of a resumed request; empty for a new request.
     #[serde(default)]
-    pub so_far: Vec<SoFar>,
-    /// What each answer must look like. A worker that cannot follow it refuses the request and names [`GUIDE`].
+    pub partial_outputs: Vec<PartialOutput>,
+    /// Constraint on each output. A worker that cannot enforce it rejects the request with
+    /// [`STRUCTURED_OUTPUT_PARAM`].
     #[serde(default)]
-    pub guide: Option<Guide>,
-    /// The model version that the prompt was tokenized for; workers of other versions reject the request. With `None`,
-    /// [`starling_actors::client::ClusterClient::generate`] selects a version.
+    pub structured_output: Option<StructuredOutput>,
+    /// The model version that the prompt was tokenized for; workers of other versions reject the
+    /// request. With `None`, the client selects a version.
     #[serde(default)]
     pub version: Option<ModelVersion>,
 }
 
-/// The `param` of a refusal for its guide; whoever asked knows under which name the client gave it.
-pub const GUIDE: &str = "guide";
+/// Error `param` for a rejected structured output constraint. The gateway maps it to the API field
+/// that the client used.
+pub const STRUCTURED_OUTPUT_PARAM: &str = "guide";
 
-/// An answer whose worker was lost.
+/// The output of one choice before a failover or migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SoFar {
-    /// Its tokens.
+pub struct PartialOutput {
+    /// Tokens generated so far.
     pub tokens: Vec<TokenId>,
-    /// It had ended; nothing more is wanted.
-    pub ended: bool,
+    /// Whether the choice has already finished.
+    pub finished: bool,
 }
 
 impl GenerateSpec {
-    /// Seeds the hashes of its blocks, from the seed of the model's card.
+    /// Derives the block hash seed from the model's seed, the adapter and the cache salt.
     #[must_use]
-    pub fn hash_seed(&self, card: HashSeed) -> HashSeed {
-        card.scoped(self.adapter.as_deref(), self.cache_salt.as_deref())
+    pub fn hash_seed(&self, model_seed: HashSeed) -> HashSeed {
+        model_seed.scoped(self.adapter.as_deref(), self.cache_salt.as_deref())
     }
 
-    /// What an answer has said, and whether more of it is wanted.
+    /// Returns the tokens already generated for `choice` and whether it needs more.
     #[must_use]
-    pub fn begun(&self, choice: u32) -> (&[TokenId], bool) {
-        match self.so_far.get(choice as usize) {
-            Some(so_far) => (&so_far.tokens, !so_far.ended && so_far.tokens.len() < self.stop.tokens_max as usize),
+    pub fn choice_progress(&self, choice: u32) -> (&[TokenId], bool) {
+        match self.partial_outputs.get(choice as usize) {
+            Some(output) => (&output.tokens, !output.finished && output.tokens.len() < self.stop.max_tokens as usize),
             None => (&[], true),
         }
     }
 }
 
-/// The first body of a stream to a worker.
+/// The opening message of a generate stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkerRequest {
-    /// What to compute.
+    /// Prompt and generation parameters.
     pub spec: GenerateSpec,
-    /// Who is meant.
+    /// Target worker.
     pub worker: WorkerId,
-    /// In which life; another one refuses.
+    /// Expected incarnation of the worker's node. A mismatch is rejected.
     pub incarnation: Incarnation,
-    /// Where its first KV blocks are to come from; the worker computes by itself when that fails.
+    /// Remote source of prefix blocks. The worker falls back to local prefill if the transfer
+    /// fails.
     #[serde(default)]
     pub source: Option<KvSource>,
-    /// It runs elsewhere already and shall go on here, with its blocks.
+    /// Set to migrate a running request and its KV blocks from another worker.
     #[serde(default)]
-    pub moves: Option<Moves>,
-    /// Its client goes along when it is asked to leave.
+    pub migrate_from: Option<MigrationSource>,
+    /// Whether the client handles [`MigrationEvent::Requested`].
     #[serde(default)]
-    pub may_move: bool,
+    pub supports_migration: bool,
 }
 
-/// Where a running request comes from.
+/// Identifies a running request on the worker that it migrates from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moves {
-    /// Who computes it now.
+pub struct MigrationSource {
+    /// Source worker.
     pub worker: WorkerId,
-    /// In which life.
+    /// Incarnation of the source's node.
     pub incarnation: Incarnation,
-    /// Which attempt of the request it is there.
+    /// The attempt running on the source.
     pub attempt: AttemptId,
 }
 
-/// What a worker says of a request's way, between its frames.
+/// Migration progress, interleaved with a worker's output frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WayNote {
-    /// The worker asks its client to go on with another one. The answer goes on here until that one has taken over.
-    Leave,
-    /// Another one has taken over; nothing more comes from here.
-    Moved,
-    /// The worker has taken over; the answers that go on have said so many tokens.
-    From(u32),
+pub enum MigrationEvent {
+    /// The source requests that the client find a target. Generation continues until the cutover.
+    Requested,
+    /// The cutover is complete and the source sends nothing further.
+    Completed,
+    /// The target has resumed after this many output tokens, summed over unfinished choices.
+    ResumedAt(u32),
 }
 
-/// One message of a worker to the client of a request.
+/// A message on a worker's response stream.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Said {
-    /// News of an answer.
+pub enum WorkerMessage {
+    /// New output for one choice.
     Frame(GenerateFrame),
-    /// Of its way.
-    Way(WayNote),
+    /// A change in migration state.
+    Migration(MigrationEvent),
 }
 
-impl Said {
-    /// Reads one.
+impl WorkerMessage {
+    /// Decodes a MessagePack message.
     ///
     /// # Errors
-    /// Bytes that are neither.
-    pub fn read(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
-        // A frame is written as an array, a note as a word or a map.
+    /// Fails if `bytes` is neither an output frame nor a migration event.
+    pub fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
+        // Frames are encoded as arrays, migration events as strings or maps.
         match bytes.first() {
             Some(0x90..=0x9f | 0xdc | 0xdd) => rmp_serde::from_slice(bytes).map(Self::Frame),
-            _ => rmp_serde::from_slice(bytes).map(Self::Way),
+            _ => rmp_serde::from_slice(bytes).map(Self::Migration),
         }
     }
 }
 
-/// What the worker says when it accepts a request.
+/// A worker's acknowledgment that it admitted a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accepted {
-    /// Who computes it.
+pub struct AdmissionAck {
+    /// The admitting worker.
     pub worker: WorkerId,
-    /// In which life.
+    /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Its number among the requests that this worker has taken; load reports say up to which number they go.
+    /// Position in the worker's admission order. Routers use it to determine whether a load report
+    /// includes the request.
     #[serde(default)]
-    pub number: u64,
+    pub admission_seq: u64,
 }
 
-/// One engine step's news about one answer.
+/// The output of one engine step for one choice.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GenerateFrame {
-    /// Which answer, from 0.
+    /// Zero-based choice index.
     pub choice: u32,
     /// New tokens, in order.
     pub tokens: Vec<SampledToken>,
-    /// Prompt tokens taken from the cache, on the answer's first frame.
+    /// Prompt tokens served from the prefix cache; set on the choice's first frame.
     pub cached_tokens: Option<u32>,
-    /// Set on the answer's last frame. `Cancelled` and `Error` never travel as a finish: they are errors.
+    /// Set on the choice's last frame. `Cancelled` and `Error` are sent as stream errors instead.
     pub finish: Option<FinishReason>,
 }
 
-/// Why a request did not get its answer. Every kind has one HTTP status, in the gateway's table.
+/// Why a generation request failed. The gateway maps each variant to an HTTP status.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum GenerateError {
     /// No worker serves this model.
     #[error("the model `{0}` does not exist or is not served now")]
     UnknownModel(ModelId),
     /// No worker of the model has this adapter.
-    #[error("the model `{model}` has no adapter `{adapter}`; {}", others(.known))]
+    #[error("the model `{model}` has no adapter `{adapter}`; {}", describe_adapters(.available))]
     UnknownAdapter {
-        /// The model.
+        /// Served model name.
         model: ModelId,
-        /// What was asked for.
+        /// Requested adapter.
         adapter: String,
-        /// Adapters that it has, sorted.
-        known: Vec<String>,
+        /// The model's adapters, sorted by name.
+        available: Vec<String>,
     },
-    /// The request is wrong.
+    /// The request failed validation.
     #[error("{message}")]
     Invalid {
-        /// What was wrong, what would be right.
+        /// User-facing description of the problem.
         message: String,
-        /// The field.
+        /// The offending request field, if known.
         param: Option<String>,
     },
-    /// Prompt and answer do not fit the model's context.
+    /// The prompt and output exceed the model's context length.
     #[error("this model's context length is {context} tokens; the prompt has {prompt}")]
     ContextLength {
         /// Tokens in the prompt.
@@ -205,58 +210,60 @@ pub enum GenerateError {
         /// The context length.
         context: usize,
     },
-    /// No room anywhere.
+    /// No worker has capacity.
     #[error("all workers are busy")]
     Overloaded {
-        /// When to try again.
+        /// Suggested delay before retrying.
         retry_after_ms: u64,
     },
-    /// The tenant has used up its part of the queue or its budget; others have not.
+    /// The tenant exceeded its queue share or rate limit.
     #[error("{reason}")]
     TenantLimit {
-        /// Which part, and how large it is.
+        /// The exceeded limit and its value.
         reason: String,
-        /// When to try again.
+        /// Suggested delay before retrying.
         retry_after_ms: u64,
     },
-    /// No worker could be reached, or all that could be failed.
+    /// Every candidate worker was unreachable or failed.
     #[error("no worker could take the request: {0}")]
     Unavailable(String),
     /// The worker died or its link broke after the first token.
     #[error("the worker {worker} was lost: {reason}")]
     WorkerLost {
-        /// Who.
+        /// The failed worker.
         worker: WorkerId,
-        /// What was seen.
+        /// The underlying stream error.
         reason: String,
     },
-    /// The request's time is over.
+    /// The request's deadline passed.
     #[error("the request exceeded its deadline (--request-timeout-secs)")]
     Deadline,
-    /// A fault of ours.
+    /// An unexpected server-side error.
     #[error("{0}")]
     Internal(String),
 }
 
-/// Describes one call of a request with several prompts or choices. The default is a standalone request.
+/// Describes one call of a request with several prompts or choices. The default is a standalone
+/// request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BatchPart {
     /// Unique among the calls of the request.
     pub index: u32,
-    /// Run only on spare capacity: never queue, and fail with [`GenerateError::Overloaded`] when there is none.
+    /// Run only on spare capacity: never queue, and fail with [`GenerateError::Overloaded`] when
+    /// there is none.
     pub best_effort: bool,
     /// The prompt tokens are charged to the rate limit by another call with the same prompt.
     pub prompt_charged: bool,
 }
 
-/// Adapters that could have been asked for: as many as a sentence bears.
-fn others(known: &[String]) -> String {
-    const NAMED: usize = 8;
-    match known.len() {
-        0 => "it has none".to_owned(),
+/// Formats a truncated list of adapters for an error message.
+fn describe_adapters(available: &[String]) -> String {
+    const MAX_LISTED: usize = 8;
+    match available.len() {
+        0 => "no adapters are available".to_owned(),
         count => {
-            let more = if count > NAMED { format!(" and {} more", count - NAMED) } else { String::new() };
-            format!("it has {}{more}", known[..count.min(NAMED)].join(", "))
+            let more = if count > MAX_LISTED { format!(" and {} more", count - MAX_LISTED) } else { String::new() };
+            format!("available adapters: {}{more}", available[..count.min(MAX_LISTED)].join(", "))
         }
     }
 }
@@ -266,17 +273,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_and_notes_are_told_apart() {
+    fn decode_distinguishes_frames_from_migration_events() {
         let token = SampledToken { id: 7, logprob: None, top: Vec::new() };
         for tokens in [Vec::new(), vec![token; 40]] {
             let frame = GenerateFrame { choice: 3, tokens, cached_tokens: Some(5), finish: None };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");
-            assert_eq!(Said::read(&bytes).expect("reads"), Said::Frame(frame));
+            assert_eq!(WorkerMessage::decode(&bytes).expect("reads"), WorkerMessage::Frame(frame));
         }
-        for note in [WayNote::Leave, WayNote::Moved, WayNote::From(0), WayNote::From(100_000)] {
-            let bytes = rmp_serde::to_vec(&note).expect("encodes");
-            assert_eq!(Said::read(&bytes).expect("reads"), Said::Way(note));
+        for event in [MigrationEvent::Requested, MigrationEvent::Completed, MigrationEvent::ResumedAt(0), MigrationEvent::ResumedAt(100_000)] {
+            let bytes = rmp_serde::to_vec(&event).expect("encodes");
+            assert_eq!(WorkerMessage::decode(&bytes).expect("reads"), WorkerMessage::Migration(event));
         }
-        assert!(Said::read(&[]).is_err() && Said::read(&[0x94, 1]).is_err() && Said::read(&[0xc1]).is_err());
+        assert!(WorkerMessage::decode(&[]).is_err() && WorkerMessage::decode(&[0x94, 1]).is_err() && WorkerMessage::decode(&[0xc1]).is_err());
     }
 }

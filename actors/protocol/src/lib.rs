@@ -2,14 +2,18 @@
 //!
 //! A request passes through these types in order:
 //!
-//! 1. The gateway tokenizes the prompt ([`model`], [`tokenizer`]) and picks a model version ([`version_selection`]).
-//! 2. A router selects a worker ([`routing`], [`constraints`], [`disagg`]) and records why ([`decision`]).
+//! 1. The gateway tokenizes the prompt ([`model`], [`tokenizer`]) and picks a model version
+//!    ([`version_selection`]).
+//! 2. A router selects a worker ([`routing`], [`constraints`], [`disagg`]) and records why
+//!    ([`decision`]).
 //! 3. The worker streams tokens back ([`generate`], [`sampling`], [`structured_output`]).
 //!
-//! Independently, workers publish KV cache changes and load to the routers ([`worker_events`], [`load`]).
+//! Independently, workers publish KV cache changes and load to the routers ([`worker_events`],
+//! [`load`]).
 //!
-//! Messages are encoded as MessagePack, with struct fields by position and enum variants by name. Append new fields
-//! with `#[serde(default)]`; reordering fields or renaming a variant changes the wire format. This crate does no I/O.
+//! Messages are encoded as MessagePack, with struct fields by position and enum variants by name.
+//! Append new fields with `#[serde(default)]`; reordering fields or renaming a variant changes the
+//! wire format. This crate does no I/O.
 #![forbid(unsafe_code)]
 
 pub mod constraints;

@@ -1,12 +1,12 @@
 //! Worker load reports: queue depth, KV cache usage and measured throughput.
 
-use crate::disagg::KvLink;
+use crate::disagg::KvTransferRate;
 use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
-/// The engine's own account of how busy it is: the truth for its queue.
+/// An engine's authoritative queue and KV cache counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLoad {
     /// Sequences in the batch.
@@ -27,93 +27,93 @@ pub struct EngineLoad {
     pub tokens_prefilled: u64,
     /// Prompt tokens taken from the cache since start.
     pub tokens_cached: u64,
-    /// Tokens of answers begun elsewhere, and of their prompts, that were computed here again since start.
+    /// Prompt and output tokens recomputed for resumed requests since start.
     #[serde(default)]
     pub tokens_recomputed: u64,
 }
 
-/// How fast blocks come from a worker's own slower tiers, as it reports: measured, or a guess before the first one came.
+/// Read times of a worker's offload tiers. Defaults are reported until the first read is measured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct TierRates {
     /// Milliseconds to copy one block from the host's memory to the device.
     pub host_ms: f64,
     /// Milliseconds to read one block from disk.
     pub disk_ms: f64,
-    /// Milliseconds until the first block of a new request would come from disk: its latency, and what is read before.
+    /// Milliseconds until a new disk read returns its first block, including queued reads.
     pub disk_wait_ms: f64,
-    /// It reads them for other workers too.
+    /// Whether the worker also serves offloaded blocks to other workers.
     #[serde(default)]
     pub lends: bool,
 }
 
-/// How fast a worker is.
+/// Coefficients of a linear model of a worker's step time.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Rates {
+pub struct StepRates {
     /// Milliseconds to compute one prompt token.
     pub prefill_ms_per_token: f64,
     /// Milliseconds that one more sequence adds to a decode step.
     pub decode_ms_per_sequence: f64,
-    /// Milliseconds of a step whatever it computes.
+    /// Fixed overhead per step, in milliseconds.
     pub step_ms: f64,
 }
 
-impl Default for Rates {
-    /// What a small model on a few CPU cores does; replaced by what the worker reports.
+impl Default for StepRates {
+    /// Typical of a small model on a few CPU cores. Used until the worker reports its own rates.
     fn default() -> Self {
         Self { prefill_ms_per_token: 1.0, decode_ms_per_sequence: 4.0, step_ms: 8.0 }
     }
 }
 
-impl Rates {
-    /// These rates with each that is within a factor of two of the common one taken as that: equal machines learn
-    /// slightly different numbers, and a worker must not win by noise.
+impl StepRates {
+    /// Replaces each rate within a factor of two of `baseline` with the baseline value, so that
+    /// measurement noise does not favor one of several identical machines.
     #[must_use]
-    pub fn near(self, common: Self) -> Self {
-        let settle = |own: f64, common: f64| if own * 2.0 >= common && own <= common * 2.0 { common } else { own };
+    pub fn snap_to(self, baseline: Self) -> Self {
+        let snap = |rate: f64, baseline: f64| if rate * 2.0 >= baseline && rate <= baseline * 2.0 { baseline } else { rate };
         Self {
-            prefill_ms_per_token: settle(self.prefill_ms_per_token, common.prefill_ms_per_token),
-            decode_ms_per_sequence: settle(self.decode_ms_per_sequence, common.decode_ms_per_sequence),
-            step_ms: settle(self.step_ms, common.step_ms),
+            prefill_ms_per_token: snap(self.prefill_ms_per_token, baseline.prefill_ms_per_token),
+            decode_ms_per_sequence: snap(self.decode_ms_per_sequence, baseline.decode_ms_per_sequence),
+            step_ms: snap(self.step_ms, baseline.step_ms),
         }
     }
 }
 
-/// A worker's own account of how busy it is.
+/// A worker's periodic report to routers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LoadReport {
-    /// Whose.
+    /// Reporting worker.
     pub worker: WorkerId,
-    /// In which life of its node.
+    /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Takes nothing new.
+    /// Whether the worker has stopped admitting requests.
     pub draining: bool,
-    /// The engine's numbers.
+    /// Queue and KV cache counters.
     pub load: EngineLoad,
-    /// Speeds, learned from its own steps; `None` before there were enough of them.
-    pub rates: Option<Rates>,
-    /// Milliseconds since its engine last finished a step or found nothing to do.
-    pub turn_age_ms: u64,
-    /// Requests that its engine has taken in this life of the worker; those of them that have not ended are in `load`.
+    /// Measured step rates; `None` until there are enough samples.
+    pub rates: Option<StepRates>,
+    /// Time since the engine last finished a step or idle poll.
+    pub heartbeat_age_ms: u64,
+    /// Requests admitted since the worker last started. `load` includes the unfinished ones.
     #[serde(default)]
     pub admitted: u64,
-    /// How fast blocks come to it from others.
+    /// Inbound KV transfer rate.
     #[serde(default)]
-    pub link: KvLink,
-    /// How fast blocks come from its own slower tiers; `None` of one that has none.
+    pub transfer_rate: KvTransferRate,
+    /// Offload tier read times; `None` without offloading.
     #[serde(default)]
     pub tiers: Option<TierRates>,
 }
 
 impl LoadReport {
-    /// Whether a router should hear of this at once instead of with the next heartbeat.
+    /// Returns whether the change since `previous` should be reported before the next heartbeat.
     #[must_use]
-    pub fn differs_much(&self, told: &Self) -> bool {
+    pub fn differs_significantly(&self, previous: &Self) -> bool {
         let sequences = |report: &Self| u64::from(report.load.running) + u64::from(report.load.waiting);
-        let tokens = self.load.prefill_tokens.abs_diff(told.load.prefill_tokens);
-        self.draining != told.draining
-            || (sequences(self) == 0) != (sequences(told) == 0)
-            || sequences(self).abs_diff(sequences(told)) * 4 > sequences(told)
-            || tokens * 4 > told.load.prefill_tokens.max(256)
+        let token_delta = self.load.prefill_tokens.abs_diff(previous.load.prefill_tokens);
+        self.draining != previous.draining
+            || (sequences(self) == 0) != (sequences(previous) == 0)
+            || sequences(self).abs_diff(sequences(previous)) * 4 > sequences(previous)
+            || token_delta * 4 > previous.load.prefill_tokens.max(256)
     }
 }
 
@@ -130,22 +130,22 @@ mod tests {
             draining: false,
             load: EngineLoad { running, prefill_tokens, ..EngineLoad::default() },
             rates: None,
-            turn_age_ms: 0,
+            heartbeat_age_ms: 0,
             admitted: 0,
-            link: KvLink::default(),
+            transfer_rate: KvTransferRate::default(),
             tiers: None,
         }
     }
 
     #[test]
-    fn a_small_change_waits_and_a_large_one_does_not() {
-        assert!(!report(0, 0).differs_much(&report(0, 0)));
-        assert!(report(1, 0).differs_much(&report(0, 0)));
-        assert!(report(0, 0).differs_much(&report(1, 0)));
-        assert!(!report(9, 0).differs_much(&report(8, 0)));
-        assert!(report(12, 0).differs_much(&report(8, 0)));
-        assert!(!report(8, 1_030).differs_much(&report(8, 1_000)));
-        assert!(report(8, 2_000).differs_much(&report(8, 1_000)));
-        assert!(LoadReport { draining: true, ..report(1, 0) }.differs_much(&report(1, 0)));
+    fn only_large_load_changes_are_significant() {
+        assert!(!report(0, 0).differs_significantly(&report(0, 0)));
+        assert!(report(1, 0).differs_significantly(&report(0, 0)));
+        assert!(report(0, 0).differs_significantly(&report(1, 0)));
+        assert!(!report(9, 0).differs_significantly(&report(8, 0)));
+        assert!(report(12, 0).differs_significantly(&report(8, 0)));
+        assert!(!report(8, 1_030).differs_significantly(&report(8, 1_000)));
+        assert!(report(8, 2_000).differs_significantly(&report(8, 1_000)));
+        assert!(LoadReport { draining: true, ..report(1, 0) }.differs_significantly(&report(1, 0)));
     }
 }

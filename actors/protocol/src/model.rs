@@ -1,4 +1,5 @@
-//! Model cards, engine limits and capabilities, and the content hash that identifies a model version.
+//! Model cards, engine limits and capabilities, and the content hash that identifies a model
+//! version.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -8,54 +9,57 @@ use starling_kv::hash::HashSeed;
 use std::fmt;
 use twox_hash::XxHash3_128;
 
-/// What a model is, as far as anyone who does not hold its weights must know. Travels in the directory.
+/// Model metadata that workers publish for gateways and routers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelCard {
-    /// The name it is served under.
+    /// Served model name.
     pub id: ModelId,
     /// `llama`, or `simulated`.
     pub architecture: String,
-    /// Identifies the weights and model configuration: a content digest or a hub commit. Empty if there are no weights.
+    /// Identifies the weights and model configuration: a content digest or a hub commit. Empty if
+    /// there are no weights.
     pub checkpoint: String,
-    /// Longest prompt plus answer, in tokens.
+    /// Maximum number of prompt and output tokens combined.
     pub context_length: u32,
     /// Number of token ids; every id is below it.
     pub vocab_size: u32,
     /// Tokens per KV block.
-    pub block_tokens: u32,
+    pub block_size: u32,
     /// sha256 of the tokenizer bundle, hex. Names the bundle when it is fetched over the mesh.
     pub bundle_digest: String,
-    /// Tokens that end an answer.
+    /// End-of-sequence tokens.
     pub eos_ids: Vec<TokenId>,
-    /// Seeds the block hashes of this model; see [`crate::KvIdentity`]. A request adds adapter and salt.
+    /// Base seed for block hashes. Each request mixes in its adapter and cache salt.
     pub hash_seed: HashSeed,
 }
 
-/// Bounds of one engine.
+/// Capacity limits of one engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLimits {
-    /// Sequences decoded in one step.
-    pub sequences_max: u32,
-    /// Sequences queued behind them; one more is refused with [`SubmitError::Full`].
-    pub waiting_max: u32,
-    /// Tokens computed in one step, prefill chunks and decodes together.
-    pub batch_tokens_max: u32,
+    /// Maximum sequences per step.
+    pub max_num_seqs: u32,
+    /// Maximum queued sequences; further submissions are rejected.
+    pub max_waiting: u32,
+    /// Maximum prefill and decode tokens per step.
+    pub max_num_batched_tokens: u32,
     /// KV blocks in the pool.
     pub kv_blocks: u32,
 }
 
-/// What an engine offers. An external engine may report different values after it reconnects.
+/// An engine's model, KV layout and limits. A remote engine may report different values after it
+/// reconnects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
-    /// The model.
+    /// The loaded model.
     pub card: ModelCard,
-    /// Digest of the KV layout; blocks move only between equal layouts.
+    /// Digest of the KV layout. Transfers require matching layouts.
     pub layout_digest: u64,
-    /// Bounds.
+    /// Batch, queue and KV cache limits.
     pub limits: EngineLimits,
 }
 
-/// A 48-bit digest of a [`ModelCard`], displayed as 12 hex digits. Workers of the same version are interchangeable.
+/// A 48-bit digest of a [`ModelCard`], displayed as 12 hex digits. Workers of the same version are
+/// interchangeable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ModelVersion(pub u64);
@@ -63,7 +67,7 @@ pub struct ModelVersion(pub u64);
 impl ModelVersion {
     /// Computes the version of `card`.
     #[must_use]
-    pub fn of(card: &ModelCard) -> Self {
+    pub fn from_card(card: &ModelCard) -> Self {
         // Exhaustive, so that a new field cannot be left out by accident.
         let ModelCard {
             id,
@@ -71,12 +75,12 @@ impl ModelVersion {
             checkpoint,
             context_length,
             vocab_size,
-            block_tokens,
+            block_size,
             bundle_digest,
             eos_ids,
             hash_seed,
         } = card;
-        let numbers = [context_length, vocab_size, block_tokens].into_iter().chain(eos_ids);
+        let numbers = [context_length, vocab_size, block_size].into_iter().chain(eos_ids);
         let numbers: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
         let digest = hash_fields([
             id.as_str().as_bytes(),
@@ -106,7 +110,8 @@ pub fn hash_fields(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u128 {
     XxHash3_128::oneshot(&bytes)
 }
 
-/// One version of a served model. Routing, queueing, KV transfer and failover stay within a version.
+/// One version of a served model. Routing, queueing, KV transfer and failover stay within a
+/// version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VersionedModel {
     /// Served model name.
@@ -118,8 +123,8 @@ pub struct VersionedModel {
 impl VersionedModel {
     /// Returns the name and version of `card`.
     #[must_use]
-    pub fn of(card: &ModelCard) -> Self {
-        Self { name: card.id.clone(), version: ModelVersion::of(card) }
+    pub fn from_card(card: &ModelCard) -> Self {
+        Self { name: card.id.clone(), version: ModelVersion::from_card(card) }
     }
 }
 
@@ -132,12 +137,13 @@ impl std::fmt::Display for VersionedModel {
 /// A model version with at least one routable worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServedModel {
-    /// Card, as its workers publish it.
+    /// The model card published by the workers.
     pub card: ModelCard,
-    /// Workers serving it, alive and reachable.
+    /// Number of routable workers.
     pub workers: usize,
     /// Digest of `card`.
     pub version: ModelVersion,
-    /// Concurrent sequences that its workers can decode. Suspect and prefill-only workers do not count.
+    /// Concurrent sequences that its workers can decode. Suspect and prefill-only workers do not
+    /// count.
     pub capacity: u32,
 }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-/// How a tenant's budget stands, as one client sees it: what others leased since it last heard of the owner is not in it.
+/// One client's view of a tenant's rate limit. Excludes quota leased to other clients since the
+/// last response from the quota server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct RateLimitStatus {
     /// Tokens per minute.
     pub limit: u64,
     /// Tokens that could be spent now.
     pub remaining: u64,
-    /// When as much can be spent at once as ever.
+    /// Time until the full burst allowance is available again.
     pub reset: Duration,
 }

@@ -1,11 +1,12 @@
 //! Messages on the stream between a client and a router shard.
 //!
-//! The client sends a [`RouteRequest`], receives a [`RouteReply`] and reports progress with [`RouteNote`]s. The open
-//! stream reserves capacity on the selected worker; closing it releases the reservation.
+//! The client sends a [`RouteRequest`], receives a [`RouteReply`] and reports progress with
+//! [`RequestProgress`]s. The open stream reserves capacity on the selected worker; closing it
+//! releases the reservation.
 
-use crate::constraints::Wishes;
-use crate::decision::Outcome;
-use crate::decision::Receipt;
+use crate::constraints::RoutingConstraints;
+use crate::decision::RequestOutcome;
+use crate::decision::DecisionRecord;
 use crate::disagg::KvSource;
 use crate::model::VersionedModel;
 use serde::Deserialize;
@@ -15,10 +16,10 @@ use starling_ids::Incarnation;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
 
-/// What the router shard is asked.
+/// A request to select and reserve a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRequest {
-    /// The request, for the receipt.
+    /// Request ID for the decision record.
     pub request: RequestId,
     /// The model version whose workers are candidates.
     pub model: VersionedModel,
@@ -26,74 +27,73 @@ pub struct RouteRequest {
     pub hashes: Vec<BlockHash>,
     /// Tokens in the prompt.
     pub prompt_tokens: u32,
-    /// Most tokens of the answer, all choices together.
-    pub answer_tokens_max: u32,
-    /// Workers that refused or failed this request already.
+    /// Maximum output tokens across all choices.
+    pub max_output_tokens: u32,
+    /// Workers that already rejected or failed this request.
     pub exclude: Vec<WorkerId>,
-    /// Those of them that failed rather than refused: broken, unreachable, silent.
+    /// Workers that failed this request with an error or timeout, as opposed to rejecting it.
     #[serde(default)]
     pub failed: Vec<WorkerId>,
-    /// Independent answers; 0 is read as 1.
+    /// Number of independent outputs; 0 is treated as 1.
     #[serde(default)]
     pub choices: u32,
-    /// What keeps requests together, when the client says so.
+    /// Session affinity key.
     #[serde(default)]
     pub session: Option<String>,
-    /// The asker can wait for a worker with room: an accept with an empty body means that it does, and the reply comes as
-    /// the stream's first frame that is not empty. Empty ones say that its place is kept.
+    /// Whether the request may queue for capacity. A queued stream is accepted with an empty body
+    /// and receives empty keepalive frames until the reply.
     #[serde(default)]
-    pub may_wait: bool,
-    /// The answer has begun and its worker was lost: it goes before all others.
+    pub allow_queueing: bool,
+    /// Set for failover and migration, which take precedence over new requests.
     #[serde(default)]
-    pub begun: bool,
-    /// Its tenant's part beside other tenants, 1 to 1,000; 0 is read as 1.
+    pub is_resumed: bool,
+    /// The tenant's fair-share weight, 1 to 1,000; 0 is treated as 1.
     #[serde(default)]
     pub weight: u32,
-    /// What the client asks of the choice itself.
+    /// Restrictions on worker selection.
     #[serde(default)]
-    pub wishes: Wishes,
-    /// The worker that it runs at and is to leave; never chosen, though nothing is held against it. Fields are told apart by their
-    /// place on the wire: new ones come last.
+    pub constraints: RoutingConstraints,
+    /// The migration source, which is excluded without being penalized.
     #[serde(default)]
-    pub leaves: Option<WorkerId>,
+    pub migrate_from: Option<WorkerId>,
     /// See [`crate::generate::BatchPart::best_effort`].
     #[serde(default)]
     pub best_effort: bool,
 }
 
-/// The `param` of a refusal as overloaded that is the tenant's own: others may still come in.
-pub const TENANT: &str = "tenant";
+/// Error `param` marking an overload rejection that applies only to the request's tenant.
+pub const TENANT_PARAM: &str = "tenant";
 
-/// Names the client's own wishes as what leaves nobody.
-pub const WISHES: &str = "wishes";
+/// Error `param` marking a rejection because no worker satisfies the routing constraints.
+pub const CONSTRAINTS_PARAM: &str = "wishes";
 
-/// What the holder of a reservation tells the shard over its stream, in this order; each may be missing.
+/// Progress that a client reports on its route stream, in variant order. Any message may be
+/// omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub enum RouteNote {
-    /// The worker took the request; it is its so-manieth.
+pub enum RequestProgress {
+    /// The worker admitted the request with this admission sequence number.
     Admitted(u64),
-    /// Its first token came.
+    /// The first token arrived.
     Prefilled,
-    /// It ended well.
-    Ended(Outcome),
-    /// The worker failed it before its first token, in a way that is no fault of the request.
+    /// The request completed successfully.
+    Completed(RequestOutcome),
+    /// A worker-side error occurred before the first token.
     Failed,
 }
 
-/// What the shard decided. The stream it came on is the reservation: while it is open, the shard counts the
-/// request as running there; its end, cancel or break gives the reservation back.
+/// The routing decision. Capacity on the worker stays reserved until the route stream closes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteReply {
-    /// The worker.
+    /// Selected worker.
     pub worker: WorkerId,
-    /// Its life; the worker refuses another.
+    /// Expected incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Prefix blocks expected in its cache.
+    /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,
-    /// Where its first KV blocks are to come from.
+    /// Remote source of prefix blocks, if any.
     #[serde(default)]
     pub source: Option<KvSource>,
-    /// How it was decided, when the request wishes to know.
+    /// The decision record, if requested.
     #[serde(default)]
-    pub receipt: Option<Receipt>,
+    pub record: Option<DecisionRecord>,
 }

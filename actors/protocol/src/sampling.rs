@@ -1,35 +1,37 @@
-//! Sampling parameters and their model defaults, stop conditions, sampled tokens and finish reasons.
+//! Sampling parameters and their model defaults, stop conditions, sampled tokens and finish
+//! reasons.
 
 use serde_json::Value;
 use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::TokenId;
 
-/// How the next token is chosen. Greedy when `temperature` is 0.
+/// Token sampling parameters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SamplingParams {
     /// 0 to 2; 0 is greedy.
     pub temperature: f32,
     /// (0, 1]; nucleus mass.
     pub top_p: f32,
-    /// Keep the k likeliest; 0 keeps all.
+    /// Keeps the k most likely tokens; 0 keeps all.
     pub top_k: u32,
-    /// [0, 1]; drop tokens below this share of the likeliest.
+    /// 0 to 1; drops tokens below this fraction of the highest probability.
     pub min_p: f32,
-    /// Same seed, same prompt, same parameters: same tokens. The draw at position i depends on (seed, i) alone.
+    /// Makes sampling reproducible: the random value at position `i` depends only on `(seed, i)`.
     pub seed: u64,
-    /// (0, 2]; 1 is off; divides positive logits of tokens already in prompt or answer, multiplies negative ones.
+    /// (0, 2]; 1 disables it. For tokens in the prompt or output, divides positive logits and
+    /// multiplies negative ones.
     pub repetition_penalty: f32,
-    /// [-2, 2]; subtracted once from tokens already in the answer.
+    /// -2 to 2; subtracted once from the logit of each token already in the output.
     pub presence_penalty: f32,
-    /// [-2, 2]; subtracted per occurrence in the answer.
+    /// -2 to 2; subtracted from a token's logit for each occurrence in the output.
     pub frequency_penalty: f32,
     /// Added to logits; (token, bias in [-100, 100]).
     pub logit_bias: Vec<(TokenId, f32)>,
 }
 
 impl SamplingParams {
-    /// The likeliest token each time, nothing else.
+    /// Returns parameters for greedy decoding without penalties.
     #[must_use]
     pub fn greedy() -> Self {
         Self {
@@ -46,36 +48,37 @@ impl SamplingParams {
     }
 }
 
-/// When a sequence ends. Stop *strings* are the gateway's, which holds the text.
+/// Token-level stop conditions. Stop strings are matched by the gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopParams {
     /// At most this many new tokens, at least 1.
-    pub tokens_max: u32,
-    /// No stop token is chosen before this many.
-    pub tokens_min: u32,
-    /// Tokens that end the sequence besides the model's own; the one that ends it is reported.
+    pub max_tokens: u32,
+    /// Stop tokens are suppressed until this many tokens have been generated.
+    pub min_tokens: u32,
+    /// Stop tokens in addition to the model's EOS tokens. The matched token is included in the
+    /// output.
     pub token_ids: Vec<TokenId>,
-    /// Go on past the model's end-of-sequence tokens.
+    /// Whether to continue past EOS tokens.
     pub ignore_eos: bool,
 }
 
-/// A token and how likely it was, natural logarithm, before temperature and filters.
+/// A token's log-probability before temperature and filtering.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct TokenLogprob {
-    /// The token.
+    /// Vocabulary index.
     pub id: TokenId,
-    /// ln p.
+    /// Natural logarithm of the probability.
     pub logprob: f32,
 }
 
-/// One chosen token.
+/// An output token with optional log-probabilities.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SampledToken {
-    /// The token.
+    /// Vocabulary index.
     pub id: TokenId,
-    /// ln p, when asked for.
+    /// Log-probability, if requested.
     pub logprob: Option<f32>,
-    /// The likeliest, best first, when asked for.
+    /// The most likely tokens in descending order, if requested.
     pub top: Vec<TokenLogprob>,
 }
 
@@ -84,35 +87,35 @@ pub struct SampledToken {
 pub enum FinishReason {
     /// An end-of-sequence or stop token; it is the last token of the last delta.
     Stop,
-    /// Token budget or context used up.
+    /// The output limit or context length was reached.
     Length,
     /// Cancelled by the caller; no delta follows.
     Cancelled,
-    /// The engine failed on it; the client sees an error, never a short answer.
+    /// The engine failed. The client receives an error rather than truncated output.
     Error,
 }
 
-/// How answers are to be drawn, as far as somebody says: the makers of a model, for whoever asks for nothing else, or a client.
+/// Optional sampling parameters. Request values override `generation_config.json`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Drawing {
+pub struct SamplingDefaults {
     /// 0 to 2.
     pub temperature: Option<f32>,
-    /// Above 0, to 1.
+    /// In (0, 1].
     pub top_p: Option<f32>,
     /// 0 keeps all.
     pub top_k: Option<u32>,
     /// 0 to 1.
     pub min_p: Option<f32>,
-    /// Above 0, to 2.
+    /// In (0, 2].
     pub repetition_penalty: Option<f32>,
 }
 
-impl Drawing {
-    /// What `generation_config.json` says. A number that no client could ask for is left out.
+impl SamplingDefaults {
+    /// Reads `generation_config.json`, ignoring out-of-range values.
     #[must_use]
-    pub fn of(generation: &Value) -> Self {
+    pub fn from_generation_config(generation: &Value) -> Self {
         let number = |key: &str| generation[key].as_f64().map(|number| number as f32);
-        let positive = |most: f32| move |number: &f32| *number > 0.0 && *number <= most;
+        let positive = |max: f32| move |number: &f32| *number > 0.0 && *number <= max;
         Self {
             temperature: number("temperature").filter(|number| (0.0..=2.0).contains(number)),
             top_p: number("top_p").filter(positive(1.0)),
@@ -122,7 +125,7 @@ impl Drawing {
         }
     }
 
-    /// The same, with what it leaves open as `other` says.
+    /// Fills unset fields from `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self {
@@ -142,13 +145,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn makers_of_a_model_say_how_to_draw_and_clients_go_before_them() {
-        let makers =
-            Drawing::of(&json!({"temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": 7, "eos_token_id": 2}));
-        let said = Drawing { temperature: Some(0.6), top_p: Some(0.95), top_k: Some(20), ..Drawing::default() };
-        assert_eq!(makers, said);
-        let client = Drawing { temperature: Some(0.0), min_p: Some(0.1), ..Drawing::default() };
-        assert_eq!(client.or(makers), Drawing { temperature: Some(0.0), min_p: Some(0.1), ..said });
-        assert_eq!(Drawing::of(&Value::Null), Drawing::default());
+    fn request_values_override_generation_config() {
+        let model_defaults =
+            SamplingDefaults::from_generation_config(&json!({"temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": 7, "eos_token_id": 2}));
+        let expected = SamplingDefaults { temperature: Some(0.6), top_p: Some(0.95), top_k: Some(20), ..SamplingDefaults::default() };
+        assert_eq!(model_defaults, expected);
+        let client = SamplingDefaults { temperature: Some(0.0), min_p: Some(0.1), ..SamplingDefaults::default() };
+        assert_eq!(client.or(model_defaults), SamplingDefaults { temperature: Some(0.0), min_p: Some(0.1), ..expected });
+        assert_eq!(SamplingDefaults::from_generation_config(&Value::Null), SamplingDefaults::default());
     }
 }

@@ -1,17 +1,18 @@
 //! The tokenizer and chat template that workers distribute to gateways, identified by digest.
 
-use crate::sampling::Drawing;
+use crate::sampling::SamplingDefaults;
 use serde::Deserialize;
 use serde::Serialize;
 use sha2::Digest;
 use sha2::Sha256;
 
-/// A tokenizer, a chat template and the special tokens, self-contained. Named by [`TokenizerBundle::digest`].
+/// A tokenizer, a chat template and the special tokens, self-contained. Named by
+/// [`TokenizerBundle::digest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TokenizerBundle {
     /// A Hugging Face `tokenizer.json`.
     pub tokenizer_json: String,
-    /// A Jinja chat template; `None` for base models, whose chat requests are refused.
+    /// A Jinja chat template; `None` for base models, which reject chat requests.
     pub chat_template: Option<String>,
     /// Text of the begin-of-sequence token, if there is one.
     pub bos_token: Option<String>,
@@ -19,9 +20,9 @@ pub struct TokenizerBundle {
     pub eos_token: Option<String>,
     /// Put the begin-of-sequence token before a raw completion prompt.
     pub add_bos: bool,
-    /// How the model's makers want answers to be drawn.
+    /// Defaults from the model's `generation_config.json`.
     #[serde(default)]
-    pub drawing: Drawing,
+    pub sampling_defaults: SamplingDefaults,
 }
 
 impl TokenizerBundle {
@@ -37,8 +38,8 @@ impl TokenizerBundle {
             hasher.update(part.as_bytes());
         }
         hasher.update([u8::from(self.add_bos)]);
-        if self.drawing != Drawing::default() {
-            hasher.update(format!("{:?}", self.drawing));
+        if self.sampling_defaults != SamplingDefaults::default() {
+            hasher.update(format!("{:?}", self.sampling_defaults));
         }
         hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
     }

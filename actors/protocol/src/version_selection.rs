@@ -1,8 +1,9 @@
 //! Splits a model's traffic between its versions in proportion to their capacity.
 //!
-//! Uses weighted rendezvous hashing (Schindelhauer and Schomaker, "Weighted Distributed Hash Tables", 2005): each
-//! version scores `capacity / -ln(u)`, where `u` in (0, 1) is a hash of the version and the request's key. Gateways
-//! agree on the order without coordination, and a capacity change moves only as many keys as it must.
+//! Uses weighted rendezvous hashing (Schindelhauer and Schomaker, "Weighted Distributed Hash
+//! Tables", 2005): each version scores `capacity / -ln(u)`, where `u` in (0, 1) is a hash of the
+//! version and the request's key. Gateways agree on the order without coordination, and a capacity
+//! change moves only as many keys as it must.
 
 use crate::model::ModelVersion;
 use twox_hash::XxHash3_64;

@@ -1,4 +1,5 @@
-//! A worker's event stream: KV cache snapshots, incremental KV events, anti-entropy digests and load reports.
+//! A worker's event stream: KV cache snapshots, incremental KV events, anti-entropy digests and
+//! load reports.
 
 use crate::load::LoadReport;
 use serde::Deserialize;
@@ -10,33 +11,34 @@ use starling_kv::events::EventBatch;
 use starling_kv::hash::SetDigest;
 use starling_kv::index::Tier;
 
-/// Blocks in one part of an inventory, so that a part stays below 64 KiB.
-pub const INVENTORY_PART_BLOCKS: usize = 1_024;
+/// Maximum blocks per snapshot part, which keeps a frame below 64 KiB.
+pub const SNAPSHOT_PART_BLOCKS: usize = 1_024;
 
-/// Blocks in one part of a bucket, for the same reason.
+/// Maximum blocks per bucket part, which keeps a frame below 64 KiB.
 pub const BUCKET_PART_BLOCKS: usize = 2_048;
 
-/// One frame of a worker's event stream. The stream begins with a whole inventory, or where the last one broke.
+/// One frame of a worker's event stream. A stream starts with a full snapshot unless it resumes an
+/// earlier one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum WorkerNews {
-    /// Blocks ready for reuse when the subscription began.
-    Inventory(InventoryPart),
-    /// What changed since, in order and without gaps.
+pub enum WorkerEvent {
+    /// Blocks that were cached when the subscription started.
+    Snapshot(SnapshotPart),
+    /// Subsequent cache changes, in order and without gaps.
     Events(EventBatch),
-    /// How busy it is.
+    /// The worker's current load.
     Load(LoadReport),
-    /// What one of its caches holds, in digests; only for a subscriber that wants them.
+    /// Anti-entropy digests of one tier, if the subscriber requested them.
     Digests(CacheDigests),
-    /// What one bucket of a cache holds; the answer to a [`BucketAsk`].
+    /// The contents of one bucket, in response to a [`ResyncRequest`].
     Bucket(BucketPart),
 }
 
-impl WorkerNews {
+impl WorkerEvent {
     /// Returns the worker that the event describes.
     #[must_use]
     pub fn worker(&self) -> &WorkerId {
         match self {
-            Self::Inventory(part) => &part.worker,
+            Self::Snapshot(part) => &part.worker,
             Self::Events(batch) => &batch.worker,
             Self::Load(report) => &report.worker,
             Self::Digests(digests) => &digests.worker,
@@ -45,86 +47,88 @@ impl WorkerNews {
     }
 }
 
-/// The body of a subscription; an empty one is the default.
+/// The opening message of an event stream. An empty body means the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subscribe {
-    /// The subscriber compares digests and asks for buckets.
+pub struct SubscribeRequest {
+    /// Whether to send anti-entropy digests.
     pub digests: bool,
-    /// How far it has read already, when it has: the events after that, if they are still there, take the place of an inventory.
+    /// Replays events from this position instead of sending a snapshot, if they are still buffered.
     #[serde(default)]
-    pub from: Option<ReadUpTo>,
+    pub resume_from: Option<EventPosition>,
 }
 
-/// A place in the events of one life of an engine.
+/// A position in a worker's KV event sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadUpTo {
-    /// The engine's life within that of its node; each numbers its events from 0.
+pub struct EventPosition {
+    /// Identifies a run of the engine within a node incarnation. Sequence numbers restart at 0 in
+    /// each epoch.
     pub epoch: u64,
-    /// Number of the first event that was not read.
+    /// Sequence number of the first unread event.
     pub seq: u64,
 }
 
-/// Digests of what a cache holds after all events before `seq`, from the engine's own book and not from its events: an event
-/// that was never sent, or was wrong, shows here.
+/// Per-bucket digests of one cache tier. They are computed from the engine's state rather than its
+/// events, so they expose missing or incorrect events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheDigests {
-    /// Whose.
+    /// Reporting worker.
     pub worker: WorkerId,
-    /// In which life of its node.
+    /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Number of the first event that is not in it.
+    /// Sequence number of the first event not reflected in the digests.
     pub seq: u64,
-    /// Which cache.
+    /// The tier that the digests cover.
     pub tier: Tier,
     /// One for each of [`starling_kv::hash::BucketDigests::BUCKETS`].
     pub digests: Vec<SetDigest>,
 }
 
-/// What a subscriber sends when digests differ.
+/// Requests the contents of buckets whose digests differ from the subscriber's index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketAsk {
-    /// Of which cache.
+pub struct ResyncRequest {
+    /// The tier to resync.
     pub tier: Tier,
-    /// Which buckets, a bit each.
+    /// Bitmask of bucket indices.
     pub buckets: u64,
 }
 
-/// A part of what one bucket holds.
+/// One chunk of a resynced bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketPart {
-    /// Whose.
+    /// Reporting worker.
     pub worker: WorkerId,
-    /// In which life of its node.
+    /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Number of the first event that is not in it.
+    /// Sequence number of the first event not reflected in `blocks`.
     pub seq: u64,
-    /// Of which cache.
+    /// The tier that stores the blocks.
     pub tier: Tier,
-    /// Which bucket.
+    /// Bucket index.
     pub bucket: u8,
     /// Whether another part of the same bucket follows.
-    pub more: bool,
-    /// Blocks, in no order.
+    pub has_more: bool,
+    /// Block hashes, unordered.
     pub blocks: Vec<BlockHash>,
 }
 
-/// A part of an inventory. There is at least one, also of no blocks.
+/// One chunk of a cache snapshot. An empty cache produces one empty part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InventoryPart {
-    /// Whose.
+pub struct SnapshotPart {
+    /// Reporting worker.
     pub worker: WorkerId,
-    /// In which life of its node.
+    /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
-    /// Number of the first event after the inventory.
+    /// Sequence number of the first event after the snapshot.
     pub seq: u64,
     /// Whether another part follows.
-    pub more: bool,
-    /// (parent, block), parents before children, also across parts; in no order on a lower tier.
+    pub has_more: bool,
+    /// `(parent, block)` pairs. On the device tier, parents precede children across all parts.
+    /// Offload tiers are unordered.
     pub blocks: Vec<(Option<BlockHash>, BlockHash)>,
-    /// Where they lie: one tier a part.
+    /// The tier that stores the blocks.
     #[serde(default)]
     pub tier: Tier,
-    /// Which life of the engine it is, to go on reading after a break; 0 of one that does not say.
+    /// Engine epoch for resuming the stream; 0 if resuming is unsupported.
     #[serde(default)]
     pub epoch: u64,
 }
@@ -136,14 +140,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_an_inventory_fits_a_frame() {
-        let blocks = (0..INVENTORY_PART_BLOCKS as u128).map(|at| (Some(BlockHash(!at)), BlockHash(at << 64))).collect();
+    fn snapshot_part_fits_in_one_frame() {
+        let blocks = (0..SNAPSHOT_PART_BLOCKS as u128).map(|index| (Some(BlockHash(!index)), BlockHash(index << 64))).collect();
         let worker = WorkerId { node: NodeId::new(&"n".repeat(48)).expect("name"), index: u16::MAX };
         let (incarnation, tier) = (Incarnation(u64::MAX), Tier::Disk);
-        let part = InventoryPart { worker, incarnation, seq: u64::MAX, more: true, blocks, tier, epoch: u64::MAX };
-        let bytes = rmp_serde::to_vec(&WorkerNews::Inventory(part.clone())).expect("encodes");
+        let part = SnapshotPart { worker, incarnation, seq: u64::MAX, has_more: true, blocks, tier, epoch: u64::MAX };
+        let bytes = rmp_serde::to_vec(&WorkerEvent::Snapshot(part.clone())).expect("encodes");
         assert!(bytes.len() <= 60 * 1024, "{}", bytes.len());
-        let back: WorkerNews = rmp_serde::from_slice(&bytes).expect("decodes");
-        assert_eq!(back, WorkerNews::Inventory(part));
+        let decoded: WorkerEvent = rmp_serde::from_slice(&bytes).expect("decodes");
+        assert_eq!(decoded, WorkerEvent::Snapshot(part));
     }
 }

@@ -1,8 +1,7 @@
-//! Which models can be asked for now, and which workers serve them: a pure reading of the directory.
+//! A snapshot of the routable models and their workers, derived from the service directory.
 //!
-//! Called by the client, the indexer and the router shard, so that what is listed, what is indexed and what is
-//! routed are one and the same. A worker counts when it is routable by the directory's one rule
-//! and its card is here. Workers are grouped by model version. Never: loads, which are not in the directory.
+//! Model listing, indexing and routing share this view. A worker is included once it is routable
+//! and its model card has been fetched. Workers are grouped by model version.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -16,48 +15,48 @@ use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 
-use starling_protocol::constraints::ADAPTER;
+use starling_protocol::constraints::ADAPTER_LABEL_PREFIX;
 use starling_protocol::constraints::Labels;
-use starling_protocol::constraints::Wishes;
-use starling_protocol::disagg::Role;
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::model::ServedModel;
 use starling_protocol::model::VersionedModel;
 
-/// A worker's label, of the value `off`, that says that it tells nothing of its blocks.
-pub const SILENT: &str = "kv-events";
+/// The worker label that is set to `off` if the worker publishes no KV events.
+pub const KV_EVENTS_LABEL: &str = "kv-events";
 
 /// The worker label that holds its [`ModelVersion`].
-pub const MODEL_VERSION: &str = "model-version";
+pub const MODEL_VERSION_LABEL: &str = "model-version";
 
-/// A router's label of this beginning, and a model's name after it, tells over how many slots that one's decisions should be
-/// spread.
-pub const PARTS: &str = "parts.";
+/// Prefix of the router label `parts.<model>`, which holds the model's desired partition count.
+pub const PARTITIONS_LABEL_PREFIX: &str = "parts.";
 
 /// The SHA-256 digest that addresses a blob in the cluster's blob store.
 pub type Sha256Digest = [u8; 32];
 
-/// A worker that can be asked.
+/// A routable worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogWorker {
-    /// Who.
+    /// The worker's node and index.
     pub id: WorkerId,
-    /// In which life.
+    /// Distinguishes restarts of the worker.
     pub incarnation: Incarnation,
-    /// Bounds of its engine.
+    /// The engine's batch and KV cache limits.
     pub limits: EngineLimits,
-    /// What it is for.
-    pub role: Role,
-    /// Its node failed a probe and may refute: taken only when no other worker is left.
+    /// Prefill, decode or aggregated.
+    pub role: WorkerRole,
+    /// Whether the node failed a probe. Suspect workers are selected only as a last resort.
     pub suspect: bool,
-    /// Labels of its node and its own.
+    /// Node labels merged with worker labels.
     pub labels: Arc<Labels>,
 }
 
 impl CatalogWorker {
-    /// Whether it tells nothing of its blocks, so that what it holds must be guessed.
+    /// Returns whether the worker publishes no KV events, so its cache contents must be
+    /// approximated.
     #[must_use]
-    pub fn silent(&self) -> bool {
-        self.labels.get(SILENT).is_some_and(|value| value == "off")
+    pub fn kv_events_disabled(&self) -> bool {
+        self.labels.get(KV_EVENTS_LABEL).is_some_and(|value| value == "off")
     }
 }
 
@@ -66,7 +65,8 @@ impl CatalogWorker {
 pub struct CatalogModel {
     /// The card shared by all workers of this version.
     pub card: ModelCard,
-    /// The blob with its tokenizer, as the first worker names it; all hold the same text under the card's digest.
+    /// The tokenizer bundle advertised by the first worker. Workers with the same card have the
+    /// same tokenizer.
     pub bundle: Option<Sha256Digest>,
     /// Sorted by id, at least one.
     pub workers: Vec<CatalogWorker>,
@@ -78,50 +78,50 @@ impl CatalogModel {
         let mut served = ServedModel { card: self.card.clone(), version, workers: 0, capacity: 0 };
         for worker in self.workers.iter().filter(|worker| is_eligible(worker)) {
             served.workers += 1;
-            if !worker.suspect && worker.role.decodes() {
-                served.capacity = served.capacity.saturating_add(worker.limits.sequences_max);
+            if !worker.suspect && worker.role.can_decode() {
+                served.capacity = served.capacity.saturating_add(worker.limits.max_num_seqs);
             }
         }
         served
     }
 
-    /// LoRA adapters that some worker of it has.
+    /// Returns the LoRA adapters that at least one worker has loaded.
     #[must_use]
     pub fn adapters(&self) -> BTreeSet<&str> {
         let labels = self.workers.iter().flat_map(|worker| worker.labels.keys());
-        labels.filter_map(|key| key.strip_prefix(ADAPTER)).collect()
+        labels.filter_map(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX)).collect()
     }
 }
 
-/// All that can be asked for now.
+/// The models, workers and router shards visible from this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Catalog {
     /// Model versions with at least one routable worker.
     pub models: BTreeMap<VersionedModel, CatalogModel>,
-    /// Serving workers left out, each with a sentence why.
-    pub refused: Vec<(WorkerId, String)>,
+    /// Serving workers excluded from the catalog, with the reason.
+    pub rejected: Vec<(WorkerId, String)>,
     /// Nodes with a live router shard.
     pub routers: Vec<NodeId>,
-    /// Nodes with a router shard that failed a probe and may refute.
-    pub routers_suspect: Vec<NodeId>,
-    /// Models whose decisions are spread over several shards, and over how many.
-    pub parts: BTreeMap<ModelId, u32>,
-    /// Models that some worker names, whether it can be asked now or not.
+    /// Router nodes that failed a probe.
+    pub suspect_routers: Vec<NodeId>,
+    /// The partition count of each model that is routed by several shards.
+    pub partitions: BTreeMap<ModelId, u32>,
+    /// Models advertised by any worker, routable or not.
     pub announced: BTreeSet<ModelId>,
-    /// Models of workers that serve and cannot be asked from here yet: no link leads to them now, or the rest of their record
-    /// or their card is on its way. It is known what they wait for, and that it takes seconds at most.
-    pub awaited: BTreeSet<ModelId>,
-    /// Serving workers that cannot be asked from here only because no link leads to them now: what is known of them stays so
-    /// until the directory says more.
-    pub cut_off: BTreeSet<(WorkerId, Incarnation)>,
-    /// Records of members have not come yet, and no model is known so far.
-    pub blank: bool,
-    /// Cards of serving workers that are not here yet; their workers are left out until they are.
-    pub missing: BTreeSet<Sha256Digest>,
+    /// Models with a serving worker that should become routable within seconds, once its link,
+    /// directory record or model card is available.
+    pub pending_models: BTreeSet<ModelId>,
+    /// Serving workers that are unroutable only because their link is down. Their state is retained
+    /// until the directory changes.
+    pub disconnected: BTreeSet<(WorkerId, Incarnation)>,
+    /// Whether member records are still outstanding and no model is known yet.
+    pub is_syncing: bool,
+    /// Model cards that have not been fetched. Their workers are excluded meanwhile.
+    pub missing_cards: BTreeSet<Sha256Digest>,
 }
 
 impl Catalog {
-    /// Every worker with its model's card.
+    /// Iterates over all workers with their model cards.
     pub fn workers(&self) -> impl Iterator<Item = (&ModelCard, &CatalogWorker)> {
         self.models.values().flat_map(|model| model.workers.iter().map(move |worker| (&model.card, worker)))
     }
@@ -132,11 +132,11 @@ impl Catalog {
         self.models.range(bound(0)..=bound(u64::MAX)).map(|(key, model)| (key.version, model))
     }
 
-    /// Returns the versions of a model that have a worker satisfying `constraints`. If none has, returns all versions,
-    /// so that the router can report which constraint failed.
+    /// Returns the versions of a model that have a worker satisfying `constraints`. If none has,
+    /// returns all versions, so that the router can report which constraint failed.
     #[must_use]
-    pub fn eligible_versions(&self, name: &ModelId, constraints: &Wishes) -> Vec<ServedModel> {
-        let is_eligible = |worker: &CatalogWorker| constraints.allow(&worker.id, &worker.labels);
+    pub fn eligible_versions(&self, name: &ModelId, constraints: &RoutingConstraints) -> Vec<ServedModel> {
+        let is_eligible = |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.labels);
         let mut versions: Vec<_> =
             self.versions(name).map(|(version, model)| model.summarize(version, is_eligible)).collect();
         if versions.iter().any(|served| served.workers > 0) {
@@ -157,15 +157,16 @@ impl Catalog {
         !self.models.contains_key(model) && self.serves(&model.name)
     }
 
-    /// Over how many slots a model's decisions are spread.
+    /// Returns the number of partitions of a model's requests.
     #[must_use]
-    pub fn parts_of(&self, model: &ModelId) -> u32 {
-        self.parts.get(model).copied().unwrap_or(1)
+    pub fn num_partitions(&self, model: &ModelId) -> u32 {
+        self.partitions.get(model).copied().unwrap_or(1)
     }
 
-    /// Whether a model cannot be asked for now, but in a moment: a request for it should wait for that moment.
+    /// Returns whether an unroutable model may become routable shortly, so requests should wait for
+    /// it.
     #[must_use]
-    pub fn may_come(&self, model: &ModelId) -> bool {
-        !self.serves(model) && (self.blank || self.awaited.contains(model))
+    pub fn is_pending(&self, model: &ModelId) -> bool {
+        !self.serves(model) && (self.is_syncing || self.pending_models.contains(model))
     }
 }

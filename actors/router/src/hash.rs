@@ -1,7 +1,7 @@
 //! Deterministic integer hashing for tie-breaking and affinity.
 
 
-/// A well mixed number of two others; the same everywhere, so that every node ranks alike.
+/// Hashes two integers, with the same result on every node.
 #[must_use]
 pub(crate) fn mix(a: u64, b: u64) -> u64 {
     // The finalizer of SplitMix64 (Steele, Lea, Flood 2014).

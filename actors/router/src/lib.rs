@@ -1,8 +1,9 @@
 //! KV-aware request routing, without I/O or clocks.
 //!
-//! Start at [`core::RouterCore`], the state machine of one router shard. It tracks the [`workers`] listed in the
-//! [`catalog`], selects one with a [`policy`], plans remote prefill in [`disagg`], and holds requests in a [`queue`]
-//! while all workers are saturated. [`explain`] records each decision and [`sharding`] assigns requests to shards.
+//! Start at [`core::RouterCore`], the state machine of one router shard. It tracks the [`workers`]
+//! listed in the [`catalog`], selects one with a [`policy`], plans remote prefill in [`disagg`],
+//! and holds requests in a [`queue`] while all workers are saturated. [`explain`] records each
+//! decision and [`sharding`] assigns requests to shards.
 
 pub mod stats;
 pub mod sharding;

@@ -1,4 +1,5 @@
-//! Remembers models whose workers have all left, so that their requests get a retryable error instead of "not found".
+//! Remembers models whose workers have all left, so that their requests get a retryable error
+//! instead of "not found".
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,4 @@
-//! What a desk is asked and what it answers.
-//!
-//! Made by the router shard and the simulator, read by the filters and scorers of [`super::policy`]. Pure data.
+//! The request attributes used for worker selection, and reservation IDs.
 
 use starling_ids::BlockHash;
 use starling_ids::RequestId;
@@ -8,71 +6,73 @@ use starling_ids::WorkerId;
 
 use super::tenant_slots::TenantCap;
 use starling_protocol::constraints::Labels;
-use starling_protocol::constraints::Wishes;
+use starling_protocol::constraints::RoutingConstraints;
 
-/// What is asked for.
+/// A borrowed view of a request for filters and scorers.
 #[derive(Debug, Clone, Copy)]
-pub struct Ask<'a> {
-    /// The request.
-    pub request: RequestId,
+pub struct SchedulingRequest<'a> {
+    /// Identifies the request across routing attempts.
+    pub id: RequestId,
     /// Tokens in the prompt.
     pub prompt_tokens: u32,
     /// Tokens per block of this model.
-    pub block_tokens: u32,
+    pub block_size: u32,
     /// Hashes of the prompt's full blocks.
     pub hashes: &'a [BlockHash],
-    /// Sequences.
-    pub choices: u32,
-    /// Token budget of the answer, all choices together.
-    pub answer_tokens_max: u32,
-    /// How long answers to such requests usually are, tokens; set by the desk.
-    pub answer_expected: f64,
-    /// What keeps requests together, when the client says so.
+    /// The number of output sequences (`n`).
+    pub num_choices: u32,
+    /// The output token limit, summed over all choices.
+    pub max_output_tokens: u32,
+    /// The predicted output length, filled in by the model router.
+    pub expected_output_tokens: f64,
+    /// The client's session affinity key.
     pub session: Option<&'a str>,
-    /// Workers that refused or failed this request; never chosen.
+    /// Workers that rejected or failed this request and must not be selected.
     pub exclude: &'a [WorkerId],
-    /// Those of them that failed; others avoid them for a short cooldown.
+    /// The excluded workers that failed. Other requests avoid them for a short cooldown.
     pub failed: &'a [WorkerId],
-    /// The worker that it runs at and is to leave; never chosen, though nothing is held against it. It brings its blocks along.
-    pub leaves: Option<&'a WorkerId>,
-    /// Whom it met before was told when it came: others are no longer kept from them for it.
-    pub told: bool,
-    /// What the client asks of the choice itself.
-    pub wishes: Option<&'a Wishes>,
-    /// Labels of the node where the request came in.
+    /// The worker that the request is migrating from, which is excluded without a penalty.
+    pub migration_source: Option<&'a WorkerId>,
+    /// Whether the workers in `exclude` and `failed` were already penalized when the request
+    /// arrived.
+    pub exclusions_recorded: bool,
+    /// The client's routing constraints.
+    pub constraints: Option<&'a RoutingConstraints>,
+    /// Labels of the node that received the request.
     pub origin: Option<&'a Labels>,
-    /// It has waited so long that it may also wait for KV blocks where it goes: large prompts do not starve behind small ones.
+    /// Whether the request has queued long enough to go to a worker that is short of KV blocks.
+    /// This keeps large prompts from starving.
     pub overdue: bool,
     /// Limits the sequence slots of the request's tenant.
     pub tenant_cap: Option<TenantCap<'a>>,
 }
 
-impl Ask<'_> {
-    /// Prompt tokens that may have to be computed where it goes. One that runs already brings its blocks along: they need
-    /// room there, but no time in anybody's steps.
+impl SchedulingRequest<'_> {
+    /// Returns the tokens to prefill without cache hits. A migrating request brings its KV blocks
+    /// and needs only one.
     #[must_use]
-    pub fn uncomputed_tokens(&self) -> u32 {
-        if self.leaves.is_some() { 1 } else { self.prompt_tokens }
+    pub fn max_prefill_tokens(&self) -> u32 {
+        if self.migration_source.is_some() { 1 } else { self.prompt_tokens }
     }
 }
 
-impl Default for Ask<'_> {
-    /// An empty prompt of one answer, without wishes.
+impl Default for SchedulingRequest<'_> {
+    /// An empty prompt with one choice and no constraints.
     fn default() -> Self {
         Self {
-            request: RequestId(0),
+            id: RequestId(0),
             prompt_tokens: 0,
-            block_tokens: 16,
+            block_size: 16,
             hashes: &[],
-            choices: 1,
-            answer_tokens_max: 1,
-            answer_expected: 0.0,
+            num_choices: 1,
+            max_output_tokens: 1,
+            expected_output_tokens: 0.0,
             session: None,
             exclude: &[],
             failed: &[],
-            leaves: None,
-            told: false,
-            wishes: None,
+            migration_source: None,
+            exclusions_recorded: false,
+            constraints: None,
             origin: None,
             overdue: false,
             tenant_cap: None,
@@ -81,13 +81,14 @@ impl Default for Ask<'_> {
 }
 
 
-/// Names one reservation of one desk.
+/// Identifies a reservation within one model router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub(super) u64);
+pub struct ReservationId(pub(super) u64);
 
-/// Prompt tokens that a worker with so many leading blocks would have to compute, and the blocks that it lacks.
-pub(super) fn missing(ask: &Ask<'_>, hit_blocks: u32) -> (u64, u64) {
-    let hit_tokens = u64::from(hit_blocks) * u64::from(ask.block_tokens);
-    let beyond = |tokens: u32| u64::from(tokens).saturating_sub(hit_tokens).max(1);
-    (beyond(ask.uncomputed_tokens()), beyond(ask.prompt_tokens).div_ceil(u64::from(ask.block_tokens.max(1))))
+/// Returns the tokens to prefill and the KV blocks to allocate on a worker with `hit_blocks`
+/// cached.
+pub(super) fn uncached_demand(request: &SchedulingRequest<'_>, hit_blocks: u32) -> (u64, u64) {
+    let hit_tokens = u64::from(hit_blocks) * u64::from(request.block_size);
+    let uncached = |tokens: u32| u64::from(tokens).saturating_sub(hit_tokens).max(1);
+    (uncached(request.max_prefill_tokens()), uncached(request.prompt_tokens).div_ceil(u64::from(request.block_size.max(1))))
 }

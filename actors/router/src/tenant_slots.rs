@@ -1,7 +1,7 @@
 //! Caps the share of a model's sequence slots that one tenant holds.
 //!
-//! Fair queueing decides only who gets the next free slot. Running requests are never preempted, so without a cap one
-//! tenant's long generations could occupy every slot for minutes.
+//! Fair queueing decides only who gets the next free slot. Running requests are never preempted, so
+//! without a cap one tenant's long generations could occupy every slot for minutes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ pub(super) struct TenantSlots {
 }
 
 impl TenantSlots {
-    /// Returns whether the tenant may reserve `sequences` more. A tenant that holds none always may.
+    /// Returns whether the tenant may reserve `sequences` more. A tenant that holds none always
+    /// may.
     pub(super) fn allows(&self, cap: TenantCap<'_>, sequences: u32, total_slots: impl FnOnce() -> u64) -> bool {
         let Some(held) = self.held.get(cap.tenant) else { return true };
         let total = total_slots();

@@ -1,92 +1,90 @@
-//! What is simulated: the machines, the wires, the faults.
-//!
-//! Called by whoever runs a [`super::cluster::Cluster`]. Data alone.
+//! Simulation parameters: cluster size, network delays and injected faults.
 
 use std::time::Duration;
 
-use starling_engine::simulated::Timing;
+use starling_engine::simulated::TimingModel;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyName;
 use starling_router::queue::QueueConfig;
 
 /// Tokens per block.
-pub const BLOCK: u32 = 16;
+pub const BLOCK_SIZE: u32 = 16;
 
-/// What is simulated.
+/// Configuration of a simulated cluster.
 #[derive(Debug, Clone)]
-pub struct Setup {
-    /// Engines, at least 1.
+pub struct SimConfig {
+    /// Number of workers, at least 1.
     pub workers: usize,
-    /// Gateways, each with a router beside it, at least 1. A load balancer gives each request to any of them.
+    /// Number of load-balanced gateways, at least 1. Each has a colocated router.
     pub gateways: usize,
-    /// How workers are chosen.
+    /// Routing policy.
     pub policy: PolicyConfig,
-    /// Each gateway decides by itself, as routers do elsewhere; otherwise one shard decides for all.
-    pub decide_apart: bool,
-    /// Where requests wait while every worker is taken, if one shard decides. Without it each goes to a worker's own queue at once.
+    /// Whether each gateway routes independently instead of through a shared shard.
+    pub per_gateway_routing: bool,
+    /// The shared shard's queue. With `None`, requests queue at the workers.
     pub queue: Option<QueueConfig>,
-    /// KV blocks of [`BLOCK`] tokens in each engine.
-    pub blocks: u32,
-    /// Sequences in a batch.
-    pub sequences: u32,
-    /// Tokens in a step.
-    pub step_tokens: u32,
-    /// How long steps take.
-    pub timing: Timing,
-    /// From one node to another.
-    pub wire: Duration,
-    /// News of a dead router reaches the gateways one after the other within this.
-    pub gossip: Duration,
-    /// Draws.
+    /// KV blocks per worker, each of [`BLOCK_SIZE`] tokens.
+    pub kv_blocks: u32,
+    /// Maximum sequences per batch.
+    pub max_num_seqs: u32,
+    /// Maximum tokens per step.
+    pub max_num_batched_tokens: u32,
+    /// Step latency model.
+    pub timing: TimingModel,
+    /// One-way latency between nodes.
+    pub network_latency: Duration,
+    /// Maximum time for a detected router failure to reach a gateway.
+    pub max_gossip_delay: Duration,
+    /// Random seed.
     pub seed: u64,
-    /// At most this many requests at once; the next comes when one ends. None: they come when the traffic says.
+    /// Closed-loop concurrency. With `None`, arrivals follow the trace timestamps.
     pub concurrency: Option<usize>,
-    /// What goes wrong.
-    pub faults: Faults,
+    /// Faults to inject.
+    pub faults: FaultSchedule,
 }
 
-/// What goes wrong, and when.
+/// Faults to inject, in virtual time.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Faults {
-    /// The process of the router that owns the shard dies at that time. It is not replaced; the next in rank takes over.
+pub struct FaultSchedule {
+    /// When to kill the shard's router, forcing a failover to the next in rank.
     pub kill_owner: Option<Duration>,
-    /// A gateway that does not own the shard stands still: since when, for how long.
+    /// Start and duration of a freeze of a gateway that does not own the shard.
     pub freeze_gateway: Option<(Duration, Duration)>,
 }
 
-impl Default for Setup {
+impl Default for SimConfig {
     fn default() -> Self {
         Self {
             workers: 8,
             gateways: 1,
             policy: PolicyConfig::default(),
-            decide_apart: false,
-            queue: Some(patient()),
-            blocks: 65_536,
-            sequences: 256,
-            step_tokens: 8_192,
-            timing: Timing::published(),
-            wire: Duration::from_micros(200),
-            gossip: Duration::from_millis(200),
+            per_gateway_routing: false,
+            queue: Some(unbounded_queue()),
+            kv_blocks: 65_536,
+            max_num_seqs: 256,
+            max_num_batched_tokens: 8_192,
+            timing: TimingModel::dynamo_mocker(),
+            network_latency: Duration::from_micros(200),
+            max_gossip_delay: Duration::from_millis(200),
             seed: 1,
             concurrency: None,
-            faults: Faults::default(),
+            faults: FaultSchedule::default(),
         }
     }
 }
 
-impl Setup {
-    /// The same with another policy. Only Starling's own asks one shard; the others decide in each gateway.
+impl SimConfig {
+    /// Returns a copy that uses policy `name`. All policies except Starling's route per gateway.
     #[must_use]
     pub fn with_policy(&self, name: PolicyName) -> Self {
-        let decide_apart = name != PolicyName::Starling;
-        let queue = self.queue.clone().filter(|_| !decide_apart);
-        Self { policy: PolicyConfig::named(name), decide_apart, queue, ..self.clone() }
+        let per_gateway_routing = name != PolicyName::Starling;
+        let queue = self.queue.clone().filter(|_| !per_gateway_routing);
+        Self { policy: PolicyConfig::named(name), per_gateway_routing, queue, ..self.clone() }
     }
 }
 
-/// The product's queue, but nobody is refused: policies are compared by the time of all requests.
-fn patient() -> QueueConfig {
-    let (places, wait_ms_max) = (usize::MAX, 1_000_000_000);
-    QueueConfig { places, tenant_places: places, wait_ms_max, ..QueueConfig::default() }
+/// A queue that never sheds load, so policies are compared on the latency of all requests.
+fn unbounded_queue() -> QueueConfig {
+    let (capacity, max_wait_ms) = (usize::MAX, 1_000_000_000);
+    QueueConfig { capacity, tenant_capacity: capacity, max_wait_ms, ..QueueConfig::default() }
 }

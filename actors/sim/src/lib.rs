@@ -1,9 +1,7 @@
-//! A whole cluster on a virtual clock: the product's decisions, index, scheduler and block pool serve recorded or made-up traffic.
+//! Discrete-event cluster simulator for comparing routing policies on recorded or synthetic traces.
 //!
-//! `trace` and `workload` say what is asked and when, `worker` runs an engine, `cluster` moves time, `sweep` runs a
-//! cluster under several policies and loads, `report` sums up, `plot` draws. What is simulated is time, the wires and the
-//! computation; what decides is the product's own code. One seed gives one run.
-//! Called by `starling bench replay`. Never: prints, opens a socket.
+//! Time, the network and model execution are simulated. The router, KV index, scheduler and block
+//! pool are production code. Runs are deterministic for a given seed.
 #![forbid(unsafe_code)]
 
 pub mod cluster;

@@ -1,15 +1,15 @@
-//! Sums up a run: percentiles, shares, spread over the workers, and what the slowest requests waited for.
+//! Summary statistics of a simulation: latency percentiles, cache hit rates and load balance.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::cluster::Run;
-use super::cluster::Served;
-use super::cluster::alone_ms;
-use crate::config::Setup;
+use super::cluster::SimResult;
+use super::cluster::RequestStats;
+use super::cluster::unloaded_ttft_ms;
+use crate::config::SimConfig;
 
-/// Bounds that a good answer keeps.
+/// Latency objectives that define goodput.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Slo {
     /// Time to first token, milliseconds.
@@ -24,110 +24,111 @@ impl Default for Slo {
     }
 }
 
-/// Values at shares of a sorted list, by nearest rank.
+/// Nearest-rank percentiles and the mean of a sample.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct Quantiles {
     /// The median.
     pub p50: f64,
-    /// Nine of ten are at most this.
+    /// The 90th percentile.
     pub p90: f64,
-    /// Ninety-nine of a hundred are at most this.
+    /// The 99th percentile.
     pub p99: f64,
     /// The mean.
     pub mean: f64,
 }
 
-/// The slowest hundredth by time to first token, means in milliseconds: where their time went.
+/// Mean TTFT breakdown of the slowest 1% of requests, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Slowest {
-    /// Until a worker took them into its batch.
+pub struct TailBreakdown {
+    /// Time before entering a batch.
     pub queued: f64,
-    /// Their own uncached prompt, alone on an idle worker.
-    pub own: f64,
-    /// The rest: decodes and other prompts in the same steps.
-    pub beside: f64,
+    /// Prefill time of the uncached tokens on an idle worker.
+    pub prefill: f64,
+    /// Remaining time, spent on other requests in the same batches.
+    pub interference: f64,
     /// Uncached tokens.
     pub uncached: f64,
 }
 
-/// A run in figures; times in milliseconds.
+/// Aggregate results of a simulation. Latencies are in milliseconds.
 #[derive(Debug, Clone, Serialize)]
-pub struct Summary {
-    /// Requests that ended.
+pub struct SimSummary {
+    /// Completed requests.
     pub requests: usize,
-    /// Requests that did not.
+    /// Requests that never completed.
     pub failed: usize,
-    /// Decisions that a gateway took without a shard.
+    /// Requests routed by a gateway because no shard was available.
     pub fallbacks: usize,
-    /// Ended in a second of virtual time.
+    /// Throughput in requests per virtual second.
     pub per_second: f64,
     /// Time to first token.
     pub ttft: Quantiles,
-    /// The same if every request had an idle worker and a cache without bounds that all share: no policy can be faster.
+    /// Lower bound on TTFT, assuming idle workers and an unbounded shared cache.
     pub ttft_ideal: Quantiles,
     /// Mean time between tokens of a request.
     pub itl: Quantiles,
-    /// Whole answers.
+    /// End-to-end latency.
     pub e2e: Quantiles,
-    /// Where the slowest spent their time.
-    pub slowest: Slowest,
-    /// Prompt tokens found in a cache, share of all.
+    /// Breakdown of tail TTFT.
+    pub slowest: TailBreakdown,
+    /// Fraction of prompt tokens served from cache.
     pub hit_rate: f64,
-    /// Predicted, share of all.
+    /// Hit rate predicted by the router.
     pub predicted_rate: f64,
-    /// The same of requests that go on from another one; 0 when there is none.
+    /// Hit rate of follow-up requests; 0 if there are none.
     pub follow_up_share: f64,
-    /// What it could be at most: prompt and answer of the one before, in whole blocks.
+    /// Follow-up hit rate if every full block of the parent request were cached.
     pub follow_up_ideal: f64,
-    /// Requests with TTFT and mean ITL within the bounds, share of all.
+    /// Fraction of completed requests that met the SLO.
     pub goodput: f64,
-    /// Standard deviation over mean of the workers' busy time.
+    /// Coefficient of variation of busy time across workers.
     pub load_cov: f64,
-    /// The same of the requests that each was given.
+    /// Coefficient of variation of request counts across workers.
     pub request_cov: f64,
-    /// Mean share of time that workers computed.
+    /// Mean fraction of time that workers were busy.
     pub utilisation: f64,
-    /// By how much another worker would have begun the answer sooner, sampled.
+    /// TTFT that the best worker would have saved, over sampled decisions.
     pub regret: Quantiles,
     /// Microseconds of wall time for each decision, lookup included.
     pub decision_us: f64,
 }
 
-/// The summary of a run. `seen` are the leading prompt tokens that a perfect cache would have held, by request.
+/// Summarizes a simulation. `ideal_cached` holds each request's cached tokens under a perfect
+/// cache.
 #[must_use]
-pub fn summary(run: &Run, setup: &Setup, seen: &[u32], slo: Slo) -> Summary {
-    let served = &run.served;
-    let good = |one: &&Served| ms(one.ttft) <= slo.ttft_ms && ms(one.itl_mean) <= slo.itl_ms;
-    let all = served.len().max(1) as f64;
-    let busy: Vec<f64> = run.busy.iter().map(Duration::as_secs_f64).collect();
-    let mut given = vec![0.0; run.busy.len()];
-    served.iter().for_each(|one| given[one.worker] += 1.0);
-    let ideal = |one: &Served| {
-        let cached = seen.get(one.index).copied().unwrap_or(0);
-        alone_ms(&setup.timing, one.prompt.saturating_sub(cached), setup.step_tokens)
+pub fn summarize(result: &SimResult, config: &SimConfig, ideal_cached: &[u32], slo: Slo) -> SimSummary {
+    let completed = &result.completed;
+    let meets_slo = |request: &&RequestStats| ms(request.ttft) <= slo.ttft_ms && ms(request.itl_mean) <= slo.itl_ms;
+    let total = completed.len().max(1) as f64;
+    let busy: Vec<f64> = result.busy_time.iter().map(Duration::as_secs_f64).collect();
+    let mut request_counts = vec![0.0; result.busy_time.len()];
+    completed.iter().for_each(|request| request_counts[request.worker] += 1.0);
+    let ideal = |request: &RequestStats| {
+        let cached = ideal_cached.get(request.index).copied().unwrap_or(0);
+        unloaded_ttft_ms(&config.timing, request.prompt_tokens.saturating_sub(cached), config.max_num_batched_tokens)
     };
-    let follow_ups: Vec<&Served> = served.iter().filter(|one| one.base > 0).collect();
-    let block = crate::config::BLOCK;
-    Summary {
-        requests: served.len(),
-        failed: run.failed,
-        fallbacks: run.fallbacks,
-        per_second: served.len() as f64 / run.lasted.as_secs_f64().max(1e-9),
-        ttft: quantiles(served.iter().map(|one| ms(one.ttft))),
-        ttft_ideal: quantiles(served.iter().map(ideal)),
-        itl: quantiles(served.iter().filter(|one| one.answer > 1).map(|one| ms(one.itl_mean))),
-        e2e: quantiles(served.iter().map(|one| ms(one.e2e))),
-        slowest: slowest(served, setup),
-        hit_rate: share(served.iter(), |one| one.cached),
-        predicted_rate: share(served.iter(), |one| one.predicted),
-        follow_up_share: share(follow_ups.iter().copied(), |one| one.cached),
-        follow_up_ideal: share(follow_ups.iter().copied(), |one| one.base / block * block),
-        goodput: served.iter().filter(good).count() as f64 / all,
-        load_cov: variation(&busy),
-        request_cov: variation(&given),
-        utilisation: busy.iter().sum::<f64>() / all_time(run, busy.len()),
-        regret: quantiles(run.regrets.iter().copied()),
-        decision_us: run.deciding.as_secs_f64() * 1e6 / all,
+    let follow_ups: Vec<&RequestStats> = completed.iter().filter(|request| request.parent_tokens > 0).collect();
+    let block_size = crate::config::BLOCK_SIZE;
+    SimSummary {
+        requests: completed.len(),
+        failed: result.failed,
+        fallbacks: result.fallbacks,
+        per_second: completed.len() as f64 / result.duration.as_secs_f64().max(1e-9),
+        ttft: quantiles(completed.iter().map(|request| ms(request.ttft))),
+        ttft_ideal: quantiles(completed.iter().map(ideal)),
+        itl: quantiles(completed.iter().filter(|request| request.output_tokens > 1).map(|request| ms(request.itl_mean))),
+        e2e: quantiles(completed.iter().map(|request| ms(request.e2e))),
+        slowest: tail_breakdown(completed, config),
+        hit_rate: prompt_fraction(completed.iter(), |request| request.cached_tokens),
+        predicted_rate: prompt_fraction(completed.iter(), |request| request.predicted_cached_tokens),
+        follow_up_share: prompt_fraction(follow_ups.iter().copied(), |request| request.cached_tokens),
+        follow_up_ideal: prompt_fraction(follow_ups.iter().copied(), |request| request.parent_tokens / block_size * block_size),
+        goodput: completed.iter().filter(meets_slo).count() as f64 / total,
+        load_cov: coefficient_of_variation(&busy),
+        request_cov: coefficient_of_variation(&request_counts),
+        utilisation: busy.iter().sum::<f64>() / total_worker_secs(result, busy.len()),
+        regret: quantiles(result.regrets_ms.iter().copied()),
+        decision_us: result.routing_time.as_secs_f64() * 1e6 / total,
     }
 }
 
@@ -135,47 +136,47 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-fn all_time(run: &Run, workers: usize) -> f64 {
-    run.lasted.as_secs_f64().max(1e-9) * workers.max(1) as f64
+fn total_worker_secs(result: &SimResult, workers: usize) -> f64 {
+    result.duration.as_secs_f64().max(1e-9) * workers.max(1) as f64
 }
 
-fn share<'a>(served: impl Iterator<Item = &'a Served>, of: impl Fn(&Served) -> u32) -> f64 {
-    let (part, all) =
-        served.fold((0.0, 0.0), |(part, all), one| (part + f64::from(of(one)), all + f64::from(one.prompt)));
-    if all > 0.0 { part / all } else { 0.0 }
+fn prompt_fraction<'a>(completed: impl Iterator<Item = &'a RequestStats>, metric: impl Fn(&RequestStats) -> u32) -> f64 {
+    let (part, total) =
+        completed.fold((0.0, 0.0), |(part, total), request| (part + f64::from(metric(request)), total + f64::from(request.prompt_tokens)));
+    if total > 0.0 { part / total } else { 0.0 }
 }
 
-fn slowest(served: &[Served], setup: &Setup) -> Slowest {
-    let mut order: Vec<&Served> = served.iter().collect();
-    order.sort_by_key(|one| std::cmp::Reverse(one.ttft));
-    order.truncate(served.len().div_ceil(100));
-    let count = order.len().max(1) as f64;
-    let mean = |of: &dyn Fn(&Served) -> f64| order.iter().map(|one| of(one)).sum::<f64>() / count;
-    let uncached = |one: &Served| one.prompt.saturating_sub(one.cached);
-    let own = |one: &Served| alone_ms(&setup.timing, uncached(one), setup.step_tokens);
-    Slowest {
-        queued: mean(&|one| ms(one.queued)),
-        own: mean(&own),
-        beside: mean(&|one| ms(one.ttft) - ms(one.queued) - own(one)),
-        uncached: mean(&|one| f64::from(uncached(one))),
+fn tail_breakdown(completed: &[RequestStats], config: &SimConfig) -> TailBreakdown {
+    let mut tail: Vec<&RequestStats> = completed.iter().collect();
+    tail.sort_by_key(|request| std::cmp::Reverse(request.ttft));
+    tail.truncate(completed.len().div_ceil(100));
+    let count = tail.len().max(1) as f64;
+    let mean = |metric: &dyn Fn(&RequestStats) -> f64| tail.iter().map(|request| metric(request)).sum::<f64>() / count;
+    let uncached = |request: &RequestStats| request.prompt_tokens.saturating_sub(request.cached_tokens);
+    let prefill = |request: &RequestStats| unloaded_ttft_ms(&config.timing, uncached(request), config.max_num_batched_tokens);
+    TailBreakdown {
+        queued: mean(&|request| ms(request.queue_time)),
+        prefill: mean(&prefill),
+        interference: mean(&|request| ms(request.ttft) - ms(request.queue_time) - prefill(request)),
+        uncached: mean(&|request| f64::from(uncached(request))),
     }
 }
 
-/// Standard deviation over mean; 0 when there is nothing.
-fn variation(values: &[f64]) -> f64 {
+/// Returns the standard deviation divided by the mean, or 0 if the mean is 0.
+fn coefficient_of_variation(values: &[f64]) -> f64 {
     let count = values.len().max(1) as f64;
     let mean = values.iter().sum::<f64>() / count;
-    let variance = values.iter().map(|one| (one - mean).powi(2)).sum::<f64>() / count;
+    let variance = values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / count;
     if mean > 0.0 { variance.sqrt() / mean } else { 0.0 }
 }
 
 fn quantiles(values: impl Iterator<Item = f64>) -> Quantiles {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
-    let at = |share: f64| {
-        let rank = ((values.len() as f64 * share).ceil() as usize).clamp(1, values.len().max(1)) - 1;
+    let quantile = |fraction: f64| {
+        let rank = ((values.len() as f64 * fraction).ceil() as usize).clamp(1, values.len().max(1)) - 1;
         values.get(rank).copied().unwrap_or_default()
     };
     let mean = values.iter().sum::<f64>() / values.len().max(1) as f64;
-    Quantiles { p50: at(0.5), p90: at(0.9), p99: at(0.99), mean }
+    Quantiles { p50: quantile(0.5), p90: quantile(0.9), p99: quantile(0.99), mean }
 }

@@ -1,116 +1,114 @@
-//! The same traffic under several loads and policies.
+//! Replays one trace across load levels and routing policies.
 //!
-//! Called by `starling bench replay`. A load is a share of the capacity: what the cluster ends in a second under the
-//! `dynamo` policy when all of the traffic waits from the beginning, so that no batch has an empty place that could be filled.
+//! Load is relative to capacity, defined as the saturated throughput under the `dynamo` policy.
 
 use std::time::Duration;
 
 use serde::Serialize;
 use starling_router::policy::PolicyName;
 
-use super::cluster::Cluster;
+use super::cluster::SimCluster;
 use super::cluster::SimError;
 use super::report::Slo;
-use super::report::Summary;
-use super::report::summary;
-use crate::config::Setup;
-use super::trace::Asked;
-use super::trace::rate;
-use super::trace::seen_before;
-use super::trace::stretched;
+use super::report::SimSummary;
+use super::report::summarize;
+use crate::config::SimConfig;
+use super::trace::TraceRequest;
+use super::trace::request_rate;
+use super::trace::ideal_cached_tokens;
+use super::trace::scale_arrivals;
 
-/// At which pace requests come.
+/// How request arrivals are timed.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Pace {
-    /// A share of the capacity, above 0.
+pub enum ArrivalMode {
+    /// Open loop at this positive fraction of capacity.
     Load(f64),
-    /// So many times as fast as the traffic says, above 0.
+    /// Open loop at this positive multiple of the trace's rate.
     Speedup(f64),
-    /// The next when one ends, so many at once.
-    Closed(usize),
+    /// Closed loop with this concurrency.
+    ClosedLoop(usize),
 }
 
 /// One run of a sweep.
 #[derive(Debug, Clone, Serialize)]
-pub struct Point {
-    /// Engines.
+pub struct SweepPoint {
+    /// Number of workers.
     pub workers: usize,
-    /// Gateways.
+    /// Number of gateways.
     pub gateways: usize,
-    /// How workers were chosen.
+    /// Routing policy name.
     pub policy: String,
-    /// Share of the capacity, when the pace was given so.
+    /// Fraction of capacity, for [`ArrivalMode::Load`].
     pub load: Option<f64>,
-    /// Requests that came in a second; of a closed loop, that ended.
+    /// Arrivals per second, or completions per second in a closed loop.
     pub rate: f64,
-    /// What came of it.
-    pub summary: Summary,
+    /// Results of the run.
+    pub summary: SimSummary,
 }
 
-/// Traffic and a cluster for it.
+/// A trace and cluster configuration shared by several runs.
 #[derive(Debug)]
 pub struct Sweep<'a> {
-    /// Requests.
-    pub asked: &'a [Asked],
-    /// The machines; policy and pace are put in by each run.
-    pub base: Setup,
-    /// Bounds of a good answer.
+    /// Requests to replay.
+    pub trace: &'a [TraceRequest],
+    /// Cluster configuration. Each run overrides the policy and concurrency.
+    pub base: SimConfig,
+    /// Latency objectives for goodput.
     pub slo: Slo,
-    seen: Vec<u32>,
+    ideal_cached: Vec<u32>,
 }
 
 impl<'a> Sweep<'a> {
-    /// Of this traffic on this cluster.
+    /// Creates a sweep and precomputes the trace's ideal cache hits.
     #[must_use]
-    pub fn new(asked: &'a [Asked], base: Setup, slo: Slo) -> Self {
-        Self { asked, base, slo, seen: seen_before(asked) }
+    pub fn new(trace: &'a [TraceRequest], base: SimConfig, slo: Slo) -> Self {
+        Self { trace, base, slo, ideal_cached: ideal_cached_tokens(trace) }
     }
 
-    /// Requests that the cluster ends in a second when its batches are as full as they can be: the pace between the first
-    /// and the last fifth of all ends.
+    /// Measures saturated throughput in requests per second over the middle 60% of completions.
     ///
     /// # Errors
-    /// As a run.
-    pub fn capacity(&self, progress: impl FnMut(usize, Duration)) -> Result<f64, SimError> {
-        let most = self.base.workers * self.base.sequences as usize;
-        let setup = Setup { concurrency: Some(most), faults: crate::config::Faults::default(), ..self.base.clone() };
-        let setup = setup.with_policy(PolicyName::Dynamo);
-        let ended = Cluster::new(&setup, self.asked)?.run(progress)?.ended;
-        let (from, to) = (ended.len() / 5, ended.len() * 4 / 5);
-        let lasted = ended.get(to).zip(ended.get(from)).map_or(0.0, |(to, from)| (*to - *from).as_secs_f64());
-        if lasted <= 0.0 {
-            return Err(SimError::Setup("too few requests to measure the capacity: give --speedup".to_owned()));
+    /// Fails if the simulation fails or the trace is too short.
+    pub fn measure_capacity(&self, progress: impl FnMut(usize, Duration)) -> Result<f64, SimError> {
+        let max_inflight = self.base.workers * self.base.max_num_seqs as usize;
+        let config = SimConfig { concurrency: Some(max_inflight), faults: crate::config::FaultSchedule::default(), ..self.base.clone() };
+        let config = config.with_policy(PolicyName::Dynamo);
+        let completion_times = SimCluster::new(&config, self.trace)?.run(progress)?.completion_times;
+        let (from, to) = (completion_times.len() / 5, completion_times.len() * 4 / 5);
+        let elapsed_secs = completion_times.get(to).zip(completion_times.get(from)).map_or(0.0, |(to, from)| (*to - *from).as_secs_f64());
+        if elapsed_secs <= 0.0 {
+            return Err(SimError::InvalidConfig("too few requests to measure the capacity; use --speedup".to_owned()));
         }
-        Ok((to - from) as f64 / lasted)
+        Ok((to - from) as f64 / elapsed_secs)
     }
 
-    /// One run.
+    /// Simulates one policy at one load level.
     ///
     /// # Errors
-    /// What the setup, the policy or an engine says.
+    /// Fails on an invalid configuration or an engine error.
     pub fn run(
         &self,
         policy: PolicyName,
-        pace: Pace,
+        mode: ArrivalMode,
         capacity: f64,
         progress: impl FnMut(usize, Duration),
-    ) -> Result<Point, SimError> {
-        let factor = match pace {
-            Pace::Load(load) => rate(self.asked) / (load * capacity),
-            Pace::Speedup(speedup) => 1.0 / speedup,
-            Pace::Closed(_) => 1.0,
+    ) -> Result<SweepPoint, SimError> {
+        let factor = match mode {
+            ArrivalMode::Load(load) => request_rate(self.trace) / (load * capacity),
+            ArrivalMode::Speedup(speedup) => 1.0 / speedup,
+            ArrivalMode::ClosedLoop(_) => 1.0,
         };
-        let paced = stretched(self.asked, factor);
-        let concurrency = if let Pace::Closed(most) = pace { Some(most) } else { None };
-        let setup = Setup { concurrency, ..self.base.clone() }.with_policy(policy);
-        let run = Cluster::new(&setup, &paced)?.run(progress)?;
-        let summary = summary(&run, &setup, &self.seen, self.slo);
-        Ok(Point {
-            workers: setup.workers,
-            gateways: setup.gateways,
+        let scaled_trace = scale_arrivals(self.trace, factor);
+        let concurrency = if let ArrivalMode::ClosedLoop(max_inflight) = mode { Some(max_inflight) } else { None };
+        let config = SimConfig { concurrency, ..self.base.clone() }.with_policy(policy);
+        let run = SimCluster::new(&config, &scaled_trace)?.run(progress)?;
+        let summary = summarize(&run, &config, &self.ideal_cached, self.slo);
+        Ok(SweepPoint {
+            workers: config.workers,
+            gateways: config.gateways,
             policy: policy.as_str().to_owned(),
-            load: if let Pace::Load(load) = pace { Some(load) } else { None },
-            rate: if concurrency.is_some() { summary.per_second } else { rate(&paced) },
+            load: if let ArrivalMode::Load(load) = mode { Some(load) } else { None },
+            rate: if concurrency.is_some() { summary.per_second } else { request_rate(&scaled_trace) },
             summary,
         })
     }

@@ -3,132 +3,130 @@ use std::time::Duration;
 
 use starling_router::policy::PolicyName;
 
-use super::cluster::Cluster;
-use super::cluster::Run;
-use super::plot::svg;
+use super::cluster::SimCluster;
+use super::cluster::SimResult;
+use super::plot::render_svg;
 use super::report::Slo;
-use super::report::Summary;
-use super::report::summary;
-use crate::config::Faults;
-use crate::config::Setup;
-use super::sweep::Pace;
+use super::report::SimSummary;
+use super::report::summarize;
+use crate::config::FaultSchedule;
+use crate::config::SimConfig;
+use super::sweep::ArrivalMode;
 use super::sweep::Sweep;
-use super::trace::Asked;
-use super::trace::Piece;
-use super::trace::mooncake;
-use super::trace::seen_before;
-use super::workload::Agents;
-use super::workload::Sessions;
-use super::workload::agents;
-use super::workload::sessions;
+use super::trace::TraceRequest;
+use super::trace::PromptSegment;
+use super::trace::read_mooncake;
+use super::trace::ideal_cached_tokens;
+use super::workload::AgentWorkload;
+use super::workload::SessionWorkload;
+use super::workload::generate_agents;
+use super::workload::generate_sessions;
 
-fn small() -> Setup {
-    Setup { workers: 4, gateways: 2, blocks: 4_096, sequences: 64, step_tokens: 2_048, ..Setup::default() }
+fn small_config() -> SimConfig {
+    SimConfig { workers: 4, gateways: 2, kv_blocks: 4_096, max_num_seqs: 64, max_num_batched_tokens: 2_048, ..SimConfig::default() }
 }
 
-fn talk(count: usize, rate: f64) -> Vec<Asked> {
-    let what = Sessions { count, rate, system: 256, first: 512, answer: 24, question: 48, ..Sessions::default() };
-    sessions(&Sessions { think: Duration::from_secs(1), turns: 3.0, ..what }, 7)
+fn chat_trace(count: usize, rate: f64) -> Vec<TraceRequest> {
+    let workload = SessionWorkload { count, rate, system_tokens: 256, first_turn_tokens: 512, output_tokens: 24, follow_up_tokens: 48, ..SessionWorkload::default() };
+    generate_sessions(&SessionWorkload { think_time: Duration::from_secs(1), turns: 3.0, ..workload }, 7)
 }
 
-fn run(setup: &Setup, asked: &[Asked]) -> Run {
-    Cluster::new(setup, asked).expect("a cluster").run(|_, _| {}).expect("runs")
+fn run(config: &SimConfig, trace: &[TraceRequest]) -> SimResult {
+    SimCluster::new(config, trace).expect("a cluster").run(|_, _| {}).expect("runs")
 }
 
-fn figures(setup: &Setup, asked: &[Asked]) -> Summary {
-    summary(&run(setup, asked), setup, &seen_before(asked), Slo::default())
+fn run_and_summarize(config: &SimConfig, trace: &[TraceRequest]) -> SimSummary {
+    summarize(&run(config, trace), config, &ideal_cached_tokens(trace), Slo::default())
 }
 
 #[test]
-fn a_seed_gives_the_same_run_and_another_one_does_not() {
-    let asked = talk(60, 20.0);
+fn runs_are_deterministic_per_seed() {
+    let trace = chat_trace(60, 20.0);
     let outcome = |seed| {
-        let run = run(&Setup { seed, ..small() }, &asked);
-        run.served.iter().map(|one| (one.worker, one.ttft, one.e2e)).collect::<Vec<_>>()
+        let run = run(&SimConfig { seed, ..small_config() }, &trace);
+        run.completed.iter().map(|request| (request.worker, request.ttft, request.e2e)).collect::<Vec<_>>()
     };
     assert_eq!(outcome(1), outcome(1));
     assert_ne!(outcome(1), outcome(2));
-    assert_eq!(sessions(&Sessions::default(), 3), sessions(&Sessions::default(), 3));
+    assert_eq!(generate_sessions(&SessionWorkload::default(), 3), generate_sessions(&SessionWorkload::default(), 3));
 }
 
 #[test]
-fn every_turn_goes_on_from_the_answer_before_it() {
-    let asked = talk(40, 10.0);
-    let figures = figures(&small(), &asked);
-    assert_eq!((figures.requests, figures.failed), (asked.len(), 0));
-    assert!(figures.follow_up_share > 0.97 * figures.follow_up_ideal, "{figures:?}");
-    assert!(figures.follow_up_share <= figures.follow_up_ideal + 0.01, "{figures:?}");
+fn follow_up_turns_hit_parent_cache() {
+    let trace = chat_trace(40, 10.0);
+    let stats = run_and_summarize(&small_config(), &trace);
+    assert_eq!((stats.requests, stats.failed), (trace.len(), 0));
+    assert!(stats.follow_up_share > 0.97 * stats.follow_up_ideal, "{stats:?}");
+    assert!(stats.follow_up_share <= stats.follow_up_ideal + 0.01, "{stats:?}");
 }
 
 #[test]
-fn agents_branch_and_meet_again() {
-    let what = Agents { count: 6, rate: 2.0, system: 512, result: 64, answer: 16, ..Agents::default() };
-    let asked = agents(&what, 5);
-    let joined = asked.iter().filter(|one| one.after.len() == 1 + what.branches as usize).count();
-    assert_eq!(joined, what.count);
-    let figures = figures(&small(), &asked);
-    assert_eq!((figures.requests, figures.failed), (asked.len(), 0));
-    assert!(figures.hit_rate > 0.7, "{figures:?}");
+fn agents_fork_and_join() {
+    let workload = AgentWorkload { count: 6, rate: 2.0, system_tokens: 512, tool_result_tokens: 64, output_tokens: 16, ..AgentWorkload::default() };
+    let trace = generate_agents(&workload, 5);
+    let joined = trace.iter().filter(|request| request.dependencies.len() == 1 + workload.branches as usize).count();
+    assert_eq!(joined, workload.count);
+    let stats = run_and_summarize(&small_config(), &trace);
+    assert_eq!((stats.requests, stats.failed), (trace.len(), 0));
+    assert!(stats.hit_rate > 0.7, "{stats:?}");
 }
 
-/// BAL-07 with eight gateways.
 #[test]
-fn bal_07_eight_gateways_at_a_barrier_spread_evenly() {
-    let piece = |id| vec![Piece { id, tokens: 640 }];
-    let one = |id| Asked { prompt: 640, answer: 8, pieces: piece(id), ..Asked::default() };
-    let asked: Vec<Asked> = (0..64).map(one).collect();
+fn burst_across_eight_gateways_is_balanced() {
+    let segments = |id| vec![PromptSegment { id, tokens: 640 }];
+    let request = |id| TraceRequest { prompt_tokens: 640, output_tokens: 8, segments: segments(id), ..TraceRequest::default() };
+    let trace: Vec<TraceRequest> = (0..64).map(request).collect();
     for seed in 1..=5 {
-        let run = run(&Setup { gateways: 8, seed, ..small() }, &asked);
-        let mut given = [0u32; 4];
-        run.served.iter().for_each(|one| given[one.worker] += 1);
-        let (least, most) = (given.iter().min().expect("four"), given.iter().max().expect("four"));
-        assert!(most - least <= 2, "{given:?}");
+        let run = run(&SimConfig { gateways: 8, seed, ..small_config() }, &trace);
+        let mut request_counts = [0u32; 4];
+        run.completed.iter().for_each(|request| request_counts[request.worker] += 1);
+        let (min, max) = (request_counts.iter().min().expect("four"), request_counts.iter().max().expect("four"));
+        assert!(max - min <= 2, "{request_counts:?}");
     }
 }
 
-/// As loaded as in the measurement with 240 workers: follow-ups stay where their conversation is cached, and still all have as
-/// much to do, whether one gateway asks or eight.
+/// Uses the same relative load as the 240-worker benchmark.
 #[test]
-fn bal_conversations_keep_their_workers_however_many_gateways_ask() {
-    let asked = sessions(&Sessions { count: 200, rate: 10.0, ..Sessions::default() }, 1);
-    let of = |gateways| figures(&Setup { workers: 4, gateways, blocks: 16_384, ..Setup::default() }, &asked);
-    let (one, eight) = (of(1), of(8));
-    for figures in [&one, &eight] {
-        assert_eq!((figures.requests, figures.failed, figures.fallbacks), (asked.len(), 0, 0));
-        assert!(figures.follow_up_share > figures.follow_up_ideal - 0.02, "{figures:?}");
-        assert!(figures.request_cov < 0.1 && figures.load_cov < 0.12, "{figures:?}");
+fn cache_affinity_and_balance_are_independent_of_gateway_count() {
+    let trace = generate_sessions(&SessionWorkload { count: 200, rate: 10.0, ..SessionWorkload::default() }, 1);
+    let stats_for = |gateways| run_and_summarize(&SimConfig { workers: 4, gateways, kv_blocks: 16_384, ..SimConfig::default() }, &trace);
+    let (one, eight) = (stats_for(1), stats_for(8));
+    for stats in [&one, &eight] {
+        assert_eq!((stats.requests, stats.failed, stats.fallbacks), (trace.len(), 0, 0));
+        assert!(stats.follow_up_share > stats.follow_up_ideal - 0.02, "{stats:?}");
+        assert!(stats.request_cov < 0.1 && stats.load_cov < 0.12, "{stats:?}");
     }
     assert!((one.follow_up_share - eight.follow_up_share).abs() < 0.01, "{one:?} {eight:?}");
 }
 
 #[test]
-fn a_killed_owner_and_a_frozen_gateway_fail_no_request() {
-    let asked = talk(300, 20.0);
-    let calm = figures(&Setup { gateways: 4, ..small() }, &asked);
-    assert_eq!(calm.fallbacks, 0);
-    let faults = Faults {
+fn no_request_fails_on_router_kill_and_gateway_freeze() {
+    let trace = chat_trace(300, 20.0);
+    let baseline = run_and_summarize(&SimConfig { gateways: 4, ..small_config() }, &trace);
+    assert_eq!(baseline.fallbacks, 0);
+    let faults = FaultSchedule {
         kill_owner: Some(Duration::from_secs(5)),
         freeze_gateway: Some((Duration::from_secs(7), Duration::from_secs(6))),
     };
-    let hurt = figures(&Setup { gateways: 4, faults, ..small() }, &asked);
-    assert_eq!((hurt.requests, hurt.failed), (asked.len(), 0));
-    assert!(hurt.fallbacks > 0, "gateways chose by themselves meanwhile");
-    assert!((hurt.fallbacks as f64) < 0.2 * asked.len() as f64, "{hurt:?}");
-    assert!(hurt.follow_up_share > calm.follow_up_share - 0.1, "{} {}", hurt.follow_up_share, calm.follow_up_share);
-    assert!(hurt.ttft.p99 > calm.ttft.p99, "those that came to the frozen gateway waited");
+    let degraded = run_and_summarize(&SimConfig { gateways: 4, faults, ..small_config() }, &trace);
+    assert_eq!((degraded.requests, degraded.failed), (trace.len(), 0));
+    assert!(degraded.fallbacks > 0, "gateways should use fallback routing during failover");
+    assert!((degraded.fallbacks as f64) < 0.2 * trace.len() as f64, "{degraded:?}");
+    assert!(degraded.follow_up_share > baseline.follow_up_share - 0.1, "{} {}", degraded.follow_up_share, baseline.follow_up_share);
+    assert!(degraded.ttft.p99 > baseline.ttft.p99, "the frozen gateway should delay its requests");
 }
 
 #[test]
-fn faults_and_prompts_that_cannot_be_are_refused() {
-    let refused = |setup: &Setup, asked: &[Asked]| Cluster::new(setup, asked).err().expect("refused").to_string();
-    let faults = Faults { kill_owner: Some(Duration::from_secs(1)), ..Faults::default() };
-    assert!(refused(&Setup { gateways: 1, faults, ..small() }, &talk(1, 1.0)).contains("two gateways"));
-    let long = Asked { prompt: 100_000, answer: 1, pieces: vec![Piece { id: 1, tokens: 100_000 }], ..Asked::default() };
-    assert!(refused(&small(), &[long]).contains("request 1 needs 6251 KV blocks"));
+fn invalid_faults_and_oversized_prompts_are_rejected() {
+    let config_error = |config: &SimConfig, trace: &[TraceRequest]| SimCluster::new(config, trace).err().expect("invalid config").to_string();
+    let faults = FaultSchedule { kill_owner: Some(Duration::from_secs(1)), ..FaultSchedule::default() };
+    assert!(config_error(&SimConfig { gateways: 1, faults, ..small_config() }, &chat_trace(1, 1.0)).contains("two gateways"));
+    let long = TraceRequest { prompt_tokens: 100_000, output_tokens: 1, segments: vec![PromptSegment { id: 1, tokens: 100_000 }], ..TraceRequest::default() };
+    assert!(config_error(&small_config(), &[long]).contains("request 1 needs 6251 KV blocks"));
 }
 
 #[test]
-fn a_trace_is_read_and_its_faults_are_named() {
+fn mooncake_reader_parses_traces_and_reports_errors() {
     let mut file = std::env::temp_dir();
     file.push(format!("starling-trace-{}.jsonl", std::process::id()));
     let write = |text: &str| std::fs::File::create(&file).expect("a file").write_all(text.as_bytes()).expect("written");
@@ -136,70 +134,70 @@ fn a_trace_is_read_and_its_faults_are_named() {
         format!("{{\"timestamp\":{at},\"input_length\":{length},\"output_length\":5,\"hash_ids\":[{ids}]}}\n")
     };
     write(&(line(0, 700, "1,2") + &line(0, 1_030, "1,3,4") + "\n" + &line(1_000, 2_000, "9")));
-    let asked = mooncake(&file).expect("read");
-    assert_eq!(asked.iter().map(|one| one.at.as_millis()).collect::<Vec<_>>(), [0, 500, 1_000]);
-    assert_eq!(asked[1].pieces.iter().map(|piece| piece.tokens).collect::<Vec<_>>(), [512, 512, 6]);
-    assert_eq!(asked[2].pieces.len(), 2, "what no id stands for is its own");
-    assert_eq!(seen_before(&asked), [0, 512, 0]);
+    let trace = read_mooncake(&file).expect("read");
+    assert_eq!(trace.iter().map(|request| request.arrival_offset.as_millis()).collect::<Vec<_>>(), [0, 500, 1_000]);
+    assert_eq!(trace[1].segments.iter().map(|segments| segments.tokens).collect::<Vec<_>>(), [512, 512, 6]);
+    assert_eq!(trace[2].segments.len(), 2, "tokens without a hash ID should form a separate segment");
+    assert_eq!(ideal_cached_tokens(&trace), [0, 512, 0]);
     write(&(line(0, 700, "1,2") + "{\"timestamp\":1}\n"));
-    let error = mooncake(&file).expect_err("refused").to_string();
+    let error = read_mooncake(&file).expect_err("missing fields").to_string();
     assert!(error.contains("line 2") && error.contains("input_length"), "{error}");
     write(&line(0, 0, ""));
-    assert!(mooncake(&file).expect_err("refused").to_string().contains("input_length 0"));
+    assert!(read_mooncake(&file).expect_err("empty prompt").to_string().contains("input_length 0"));
     write("\n");
-    assert!(mooncake(&file).expect_err("refused").to_string().contains("no requests"));
+    assert!(read_mooncake(&file).expect_err("empty trace").to_string().contains("no requests"));
     std::fs::remove_file(&file).expect("removed");
 }
 
 #[test]
-fn a_sweep_has_a_point_for_each_run_and_a_picture() {
-    let asked = talk(40, 10.0);
-    let sweep = Sweep::new(&asked, small(), Slo::default());
+fn sweep_produces_points_and_plot() {
+    let trace = chat_trace(40, 10.0);
+    let sweep = Sweep::new(&trace, small_config(), Slo::default());
     let mut points = Vec::new();
     for policy in [PolicyName::Starling, PolicyName::RoundRobin] {
         for speedup in [1.0, 4.0] {
-            points.push(sweep.run(policy, Pace::Speedup(speedup), 0.0, |_, _| {}).expect("runs"));
+            points.push(sweep.run(policy, ArrivalMode::Speedup(speedup), 0.0, |_, _| {}).expect("runs"));
         }
     }
-    points.push(sweep.run(PolicyName::Starling, Pace::Closed(8), 0.0, |_, _| {}).expect("runs"));
+    points.push(sweep.run(PolicyName::Starling, ArrivalMode::ClosedLoop(8), 0.0, |_, _| {}).expect("runs"));
     assert!(points.iter().all(|point| point.summary.failed == 0 && point.rate > 0.0));
-    let picture = svg(&points, "a <small> cluster");
-    assert!(picture.contains("&lt;small&gt;") && picture.contains("round-robin") && picture.ends_with("</svg>\n"));
-    assert!(!picture.contains("NaN") && !picture.contains("inf"));
+    let plot = render_svg(&points, "a <small> cluster");
+    assert!(plot.contains("&lt;small&gt;") && plot.contains("round-robin") && plot.ends_with("</svg>\n"));
+    assert!(!plot.contains("NaN") && !plot.contains("inf"));
 }
 
-/// Documents that many ask about, faster than two engines can answer.
-fn crowd() -> Vec<Asked> {
-    let ask = |at: u64| {
-        let document = Piece { id: at * 7 % 40, tokens: 2_048 };
-        let own = Piece { id: 1_000 + at, tokens: 32 };
-        let at = Duration::from_millis(at * 12);
-        Asked { at, prompt: 2_080, answer: 40, pieces: vec![document, own], after: Vec::new() }
+/// Requests over shared documents, at a rate that overloads two workers.
+fn overload_trace() -> Vec<TraceRequest> {
+    let request = |index: u64| {
+        let document = PromptSegment { id: index * 7 % 40, tokens: 2_048 };
+        let suffix = PromptSegment { id: 1_000 + index, tokens: 32 };
+        let arrival_offset = Duration::from_millis(index * 12);
+        TraceRequest { arrival_offset, prompt_tokens: 2_080, output_tokens: 40, segments: vec![document, suffix], dependencies: Vec::new() }
     };
-    (0..400).map(ask).collect()
+    (0..400).map(request).collect()
 }
 
-fn crowded() -> Setup {
-    Setup { workers: 2, gateways: 3, blocks: 1_536, sequences: 64, step_tokens: 2_048, ..Setup::default() }
-}
-
-#[test]
-fn in_an_overload_requests_that_wait_unbound_find_more_in_the_caches() {
-    let (asked, late) = (crowd(), crowded());
-    let early = Setup { queue: None, ..late.clone() };
-    let waited = run(&late, &asked).waited;
-    let (late, early) = (figures(&late, &asked), figures(&early, &asked));
-    assert_eq!((late.failed, early.failed), (0, 0));
-    assert!(waited > 100, "{waited}");
-    assert!(late.hit_rate > early.hit_rate + 0.1, "{late:?} {early:?}");
-    assert!(late.ttft.p50 < 0.9 * early.ttft.p50 && late.ttft.p99 < 0.9 * early.ttft.p99, "{late:?} {early:?}");
+fn overload_config() -> SimConfig {
+    SimConfig { workers: 2, gateways: 3, kv_blocks: 1_536, max_num_seqs: 64, max_num_batched_tokens: 2_048, ..SimConfig::default() }
 }
 
 #[test]
-fn who_waits_when_the_owner_of_the_shard_dies_is_served_all_the_same() {
-    let asked = crowd();
-    let faults = Faults { kill_owner: Some(Duration::from_secs(2)), ..Faults::default() };
-    let run = run(&Setup { faults, ..crowded() }, &asked);
-    assert_eq!((run.failed, run.served.len()), (0, asked.len()));
-    assert!(run.waited > 50 && run.fallbacks > 50, "{} waited, {} fell back", run.waited, run.fallbacks);
+fn router_queue_improves_hit_rate_under_overload() {
+    let (trace, router_queue) = (overload_trace(), overload_config());
+    let worker_queue = SimConfig { queue: None, ..router_queue.clone() };
+    let num_queued = run(&router_queue, &trace).num_queued;
+    let (router_queue, worker_queue) = (run_and_summarize(&router_queue, &trace), run_and_summarize(&worker_queue, &trace));
+    assert_eq!((router_queue.failed, worker_queue.failed), (0, 0));
+    assert!(num_queued > 100, "{num_queued}");
+    assert!(router_queue.hit_rate > worker_queue.hit_rate + 0.1, "{router_queue:?} {worker_queue:?}");
+    assert!(router_queue.ttft.p50 < 0.9 * worker_queue.ttft.p50 && router_queue.ttft.p99 < 0.9 * worker_queue.ttft.p99, "{router_queue:?} {worker_queue:?}");
+}
+
+#[test]
+fn queued_requests_survive_router_failover() {
+    let trace = overload_trace();
+    let faults = FaultSchedule { kill_owner: Some(Duration::from_secs(2)), ..FaultSchedule::default() };
+    let run = run(&SimConfig { faults, ..overload_config() }, &trace);
+    assert_eq!((run.failed, run.completed.len()), (0, trace.len()));
+    assert!(run.num_queued > 50 && run.fallbacks > 50, "{} waited, {} fell back", run.num_queued, run.fallbacks);
 }

@@ -1,7 +1,7 @@
-//! What is asked, and when; and how a recorded trace is read.
+//! Request traces and the Mooncake trace reader.
 //!
-//! A prompt is a list of pieces, each a made-up text that is the same wherever its number is the same. A request may
-//! go on from another one: then its prompt begins with that one's prompt and answer, and it comes when that has ended.
+//! A prompt is a list of segments whose synthetic tokens derive from the segment ID. A follow-up
+//! request arrives after its parent completes and starts with the parent's prompt and output.
 
 use std::collections::HashSet;
 use std::fs;
@@ -12,202 +12,203 @@ use serde::Deserialize;
 use starling_ids::TokenId;
 use thiserror::Error;
 
-/// Tokens behind one hash id of a Mooncake trace.
-pub const TRACE_BLOCK: u32 = 512;
+/// Tokens per hash ID in a Mooncake trace.
+pub const TRACE_BLOCK_SIZE: u32 = 512;
 
-/// Longest prompt that a line may ask for, tokens.
-const PROMPT_MAX: u32 = 16 << 20;
+const MAX_PROMPT_TOKENS: u32 = 16 << 20;
 
-/// A run of made-up tokens.
+/// A span of synthetic prompt tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece {
-    /// Equal numbers stand for equal tokens.
+pub struct PromptSegment {
+    /// Content ID. Equal IDs produce equal tokens.
     pub id: u64,
-    /// How many.
+    /// Length in tokens.
     pub tokens: u32,
 }
 
-/// One request.
+/// A request to replay.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Asked {
-    /// When, since the traffic began; for one that waits for others, how long after the last of them.
-    pub at: Duration,
-    /// Tokens in the prompt, what it goes on from included.
-    pub prompt: u32,
-    /// Tokens in the answer, at least 1.
-    pub answer: u32,
-    /// What the prompt adds to what it goes on from.
-    pub pieces: Vec<Piece>,
-    /// Earlier requests that must have ended. It goes on from the first: that one's prompt and answer begin its prompt.
-    pub after: Vec<usize>,
+pub struct TraceRequest {
+    /// Time from the start of the trace, or from the completion of the last dependency.
+    pub arrival_offset: Duration,
+    /// Prompt length, including tokens inherited from the parent.
+    pub prompt_tokens: u32,
+    /// Output length, at least 1.
+    pub output_tokens: u32,
+    /// Segments appended to the parent's prompt and output.
+    pub segments: Vec<PromptSegment>,
+    /// Indices of requests that must complete beforehand. The first is the parent.
+    pub dependencies: Vec<usize>,
 }
 
-/// Why a trace cannot be used.
+/// An error in reading a trace file.
 #[derive(Debug, Error)]
 pub enum TraceError {
     /// The file cannot be read.
     #[error("{path}: {source}")]
     Io {
-        /// Which.
+        /// Trace file path.
         path: String,
-        /// What the system said.
+        /// Underlying I/O error.
         source: std::io::Error,
     },
-    /// A line is not what it should be.
+    /// A line is malformed.
     #[error(
-        "{path} line {line}: {reason}; a line is a JSON object with timestamp (ms), input_length, output_length, hash_ids"
+        "{path} line {line}: {reason}; expected a JSON object with timestamp (ms), input_length, output_length, hash_ids"
     )]
-    Line {
-        /// Which file.
+    InvalidLine {
+        /// Trace file path.
         path: String,
-        /// Which line, from 1.
+        /// One-based line number.
         line: usize,
-        /// What is wrong.
+        /// Parse or validation error.
         reason: String,
     },
-    /// There is nothing in it.
-    #[error("{path}: no requests in it")]
+    /// The trace has no requests.
+    #[error("{path}: trace contains no requests")]
     Empty {
-        /// Which file.
+        /// Trace file path.
         path: String,
     },
 }
 
 #[derive(Debug, Deserialize)]
-struct Line {
+struct MooncakeRecord {
     timestamp: f64,
     input_length: u32,
     output_length: u32,
     hash_ids: Vec<u64>,
 }
 
-impl Line {
-    fn check(&self) -> Result<(), String> {
+impl MooncakeRecord {
+    fn validate(&self) -> Result<(), String> {
         if !(0.0..=1e12).contains(&self.timestamp) {
-            return Err(format!("timestamp {} is not a number of milliseconds from 0 to 10^12", self.timestamp));
+            return Err(format!("timestamp {} must be between 0 and 10^12 ms", self.timestamp));
         }
-        if self.input_length == 0 || self.input_length > PROMPT_MAX {
-            return Err(format!("input_length {} is not from 1 to {PROMPT_MAX}", self.input_length));
+        if self.input_length == 0 || self.input_length > MAX_PROMPT_TOKENS {
+            return Err(format!("input_length {} must be between 1 and {MAX_PROMPT_TOKENS}", self.input_length));
         }
         Ok(())
     }
 
-    fn asked(self, own: u64) -> Asked {
-        let mut left = self.input_length;
-        let mut pieces = Vec::with_capacity(self.hash_ids.len() + 1);
+    fn into_request(self, unique_id: u64) -> TraceRequest {
+        let mut remaining = self.input_length;
+        let mut segments = Vec::with_capacity(self.hash_ids.len() + 1);
         for id in self.hash_ids {
-            let tokens = left.min(TRACE_BLOCK);
+            let tokens = remaining.min(TRACE_BLOCK_SIZE);
             if tokens > 0 {
-                pieces.push(Piece { id, tokens });
+                segments.push(PromptSegment { id, tokens });
             }
-            left -= tokens;
+            remaining -= tokens;
         }
-        if left > 0 {
-            // A prompt may be longer than its ids say; what no id stands for is this request's own.
-            pieces.push(Piece { id: own, tokens: left });
+        if remaining > 0 {
+            // Tokens not covered by a hash ID are unique to this request.
+            segments.push(PromptSegment { id: unique_id, tokens: remaining });
         }
-        Asked {
-            at: Duration::from_secs_f64(self.timestamp / 1e3),
-            prompt: self.input_length,
-            answer: self.output_length.max(1),
-            pieces,
-            after: Vec::new(),
+        TraceRequest {
+            arrival_offset: Duration::from_secs_f64(self.timestamp / 1e3),
+            prompt_tokens: self.input_length,
+            output_tokens: self.output_length.max(1),
+            segments,
+            dependencies: Vec::new(),
         }
     }
 }
 
-/// Reads a Mooncake trace: JSON lines with `timestamp` (ms), `input_length`, `output_length`, `hash_ids` (one for each
-/// [`TRACE_BLOCK`] tokens). Requests are sorted by time; equal times keep the file's order.
+/// Reads a Mooncake trace and stably sorts it by arrival time.
+///
+/// Each JSON line has `timestamp` (ms), `input_length`, `output_length` and `hash_ids` (one per
+/// [`TRACE_BLOCK_SIZE`] tokens).
 ///
 /// # Errors
-/// Names the file, and the line that cannot be read.
-pub fn mooncake(path: &Path) -> Result<Vec<Asked>, TraceError> {
+/// Fails if the file is unreadable, malformed or empty.
+pub fn read_mooncake(path: &Path) -> Result<Vec<TraceRequest>, TraceError> {
     let name = || path.display().to_string();
     let text = fs::read_to_string(path).map_err(|source| TraceError::Io { path: name(), source })?;
-    let mut asked = Vec::new();
+    let mut trace = Vec::new();
     for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
-        let wrong = |reason: String| TraceError::Line { path: name(), line: number + 1, reason };
-        let line: Line = serde_json::from_str(line).map_err(|error| wrong(error.to_string()))?;
-        line.check().map_err(wrong)?;
-        asked.push(line.asked(mix(u64::MAX, number as u64)));
+        let line_error = |reason: String| TraceError::InvalidLine { path: name(), line: number + 1, reason };
+        let line: MooncakeRecord = serde_json::from_str(line).map_err(|error| line_error(error.to_string()))?;
+        line.validate().map_err(line_error)?;
+        trace.push(line.into_request(mix(u64::MAX, number as u64)));
     }
-    if asked.is_empty() {
+    if trace.is_empty() {
         return Err(TraceError::Empty { path: name() });
     }
-    asked.sort_by_key(|asked| asked.at);
-    spread(&mut asked);
-    Ok(asked)
+    trace.sort_by_key(|request| request.arrival_offset);
+    spread_equal_timestamps(&mut trace);
+    Ok(trace)
 }
 
-/// The trace's clock is coarse: many requests bear the same time. They are spread over the gap to the next one.
-fn spread(asked: &mut [Asked]) {
+/// Trace timestamps are coarse, so requests that share one are spaced evenly up to the next.
+fn spread_equal_timestamps(trace: &mut [TraceRequest]) {
     let mut from = 0;
-    while from < asked.len() {
-        let at = asked[from].at;
-        let to = (from..asked.len()).find(|next| asked[*next].at > at).unwrap_or(asked.len());
-        let gap = asked.get(to).map_or(Duration::ZERO, |next| next.at - at);
-        for (place, one) in asked[from..to].iter_mut().enumerate() {
-            one.at = at + gap.mul_f64(place as f64 / (to - from) as f64);
+    while from < trace.len() {
+        let at = trace[from].arrival_offset;
+        let to = (from..trace.len()).find(|next| trace[*next].arrival_offset > at).unwrap_or(trace.len());
+        let gap = trace.get(to).map_or(Duration::ZERO, |next| next.arrival_offset - at);
+        for (offset, request) in trace[from..to].iter_mut().enumerate() {
+            request.arrival_offset = at + gap.mul_f64(offset as f64 / (to - from) as f64);
         }
         from = to;
     }
 }
 
-/// The same traffic with arrivals `factor` times as far apart; pauses between turns stay as long as they are.
+/// Multiplies arrival times by `factor`, leaving think times between turns unchanged.
 #[must_use]
-pub fn stretched(asked: &[Asked], factor: f64) -> Vec<Asked> {
-    let mut asked = asked.to_vec();
-    for one in asked.iter_mut().filter(|one| one.after.is_empty()) {
-        one.at = one.at.mul_f64(factor);
+pub fn scale_arrivals(trace: &[TraceRequest], factor: f64) -> Vec<TraceRequest> {
+    let mut trace = trace.to_vec();
+    for request in trace.iter_mut().filter(|request| request.dependencies.is_empty()) {
+        request.arrival_offset = request.arrival_offset.mul_f64(factor);
     }
-    asked
+    trace
 }
 
-/// Requests a second over the time in which they come by themselves; all of a session count at its first one.
+/// Returns the mean requests per second, counting all turns of a session at its first arrival.
 #[must_use]
-pub fn rate(asked: &[Asked]) -> f64 {
-    let last = asked.iter().filter(|one| one.after.is_empty()).map(|one| one.at).max().unwrap_or_default();
-    asked.len() as f64 / last.as_secs_f64().max(1e-3)
+pub fn request_rate(trace: &[TraceRequest]) -> f64 {
+    let last = trace.iter().filter(|request| request.dependencies.is_empty()).map(|request| request.arrival_offset).max().unwrap_or_default();
+    trace.len() as f64 / last.as_secs_f64().max(1e-3)
 }
 
-/// The tokens of pieces, appended. `vocabulary` is the number of token ids.
-pub fn write_tokens(pieces: &[Piece], vocabulary: u32, tokens: &mut Vec<TokenId>) {
-    for piece in pieces {
-        let mut state = mix(piece.id, 0);
-        for _ in 0..piece.tokens {
-            // A linear congruence is random enough for token ids.
+/// Appends the synthetic tokens of `segments` to `tokens`.
+pub fn write_tokens(segments: &[PromptSegment], vocab_size: u32, tokens: &mut Vec<TokenId>) {
+    for segment in segments {
+        let mut state = mix(segment.id, 0);
+        for _ in 0..segment.tokens {
+            // A linear congruential generator is sufficient for token IDs.
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            tokens.push(((state >> 33) % u64::from(vocabulary.max(1))) as TokenId);
+            tokens.push(((state >> 33) % u64::from(vocab_size.max(1))) as TokenId);
         }
     }
 }
 
-/// For each request, leading prompt tokens that an earlier one had too: what a cache without bounds, shared by all workers
-/// and filled at once, would hold.
+/// Returns each request's cached prefix length, assuming an unbounded, shared, instantly filled
+/// cache.
 #[must_use]
-pub fn seen_before(asked: &[Asked]) -> Vec<u32> {
+pub fn ideal_cached_tokens(trace: &[TraceRequest]) -> Vec<u32> {
     let mut seen = HashSet::new();
-    // The chain over prompt and answer of each request, for those that go on from it.
-    let mut ends = vec![0u64; asked.len()];
-    let mut cached = Vec::with_capacity(asked.len());
-    for (at, one) in asked.iter().enumerate() {
-        let base = one.after.first().copied().filter(|base| *base < at);
-        let mut chain = base.map_or(0, |base| ends[base]);
-        let own: u32 = one.pieces.iter().map(|piece| piece.tokens).sum();
-        let mut tokens = one.prompt.saturating_sub(own);
-        let mut known = true;
-        for piece in &one.pieces {
-            chain = mix(chain, mix(piece.id, u64::from(piece.tokens)));
-            known &= !seen.insert(chain);
-            tokens += if known { piece.tokens } else { 0 };
+    // Chained hash of each request's prompt and output, which its follow-ups extend.
+    let mut final_hashes = vec![0u64; trace.len()];
+    let mut cached = Vec::with_capacity(trace.len());
+    for (index, request) in trace.iter().enumerate() {
+        let parent = request.dependencies.first().copied().filter(|parent| *parent < index);
+        let mut chain = parent.map_or(0, |parent| final_hashes[parent]);
+        let new_tokens: u32 = request.segments.iter().map(|segment| segment.tokens).sum();
+        let mut tokens = request.prompt_tokens.saturating_sub(new_tokens);
+        let mut is_hit = true;
+        for segment in &request.segments {
+            chain = mix(chain, mix(segment.id, u64::from(segment.tokens)));
+            is_hit &= !seen.insert(chain);
+            tokens += if is_hit { segment.tokens } else { 0 };
         }
-        ends[at] = mix(chain, u64::MAX - at as u64);
-        cached.push(tokens.min(one.prompt));
+        final_hashes[index] = mix(chain, u64::MAX - index as u64);
+        cached.push(tokens.min(request.prompt_tokens));
     }
     cached
 }
 
-/// A well mixed number of two others.
+/// Hashes two integers into one.
 #[must_use]
 pub fn mix(a: u64, b: u64) -> u64 {
     // The finalizer of SplitMix64 (Steele, Lea, Flood 2014).

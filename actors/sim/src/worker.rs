@@ -1,6 +1,4 @@
-//! One engine on the virtual clock: the product's scheduler and block pool over a timing model.
-//!
-//! Called by the cluster. Never: looks at the real clock.
+//! Simulated worker: the production scheduler and block pool over a step latency model.
 
 use std::time::Duration;
 
@@ -16,59 +14,58 @@ use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::load::LoadReport;
-use starling_router::workers::step_time_model::RateBook;
-use starling_router::workers::step_time_model::StepFacts;
+use starling_router::workers::step_time_model::StepTimeModel;
+use starling_router::workers::step_time_model::StepSample;
 
-/// A worker that has told nothing for this long tells again.
-const HEARTBEAT: Duration = Duration::from_millis(500);
+/// An unchanged load is reported again after this interval.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// An engine driven by the virtual clock.
 #[derive(Debug)]
 pub struct SimWorker {
-    /// Who.
+    /// Identity in the catalog and KV index.
     pub id: WorkerId,
-    /// In which life.
+    /// Always 1, because simulated workers never restart.
     pub incarnation: Incarnation,
-    /// What it runs.
+    /// Engine with a simulated backend.
     pub engine: CoreEngine<SimBackend>,
-    /// A step is under way; its end is an event.
-    pub stepping: Option<StepOutput>,
-    /// When the step under way ends.
-    pub until: Duration,
+    /// Output of the running step, withheld until the step ends.
+    pub current_step: Option<StepOutput>,
+    /// Virtual time at which the running step ends.
+    pub step_ends_at: Duration,
     /// Time spent in steps.
-    pub busy: Duration,
-    rates: RateBook,
-    told: Option<(Duration, LoadReport)>,
+    pub busy_time: Duration,
+    step_time_model: StepTimeModel,
+    last_report: Option<(Duration, LoadReport)>,
     admitted: u64,
-    /// Taken, and not in the batch yet.
+    /// Admitted sequences that have not been scheduled yet.
     queued: Vec<SequenceId>,
-    /// Prompt tokens of the step under way: not computed before it ends.
-    computing: u64,
+    inflight_prefill_tokens: u64,
 }
 
 impl SimWorker {
-    /// An idle worker.
+    /// Creates an idle worker.
     #[must_use]
     pub fn new(id: WorkerId, engine: CoreEngine<SimBackend>) -> Self {
         Self {
             id,
             incarnation: Incarnation(1),
             engine,
-            stepping: None,
-            until: Duration::ZERO,
-            busy: Duration::ZERO,
-            rates: RateBook::default(),
-            told: None,
+            current_step: None,
+            step_ends_at: Duration::ZERO,
+            busy_time: Duration::ZERO,
+            step_time_model: StepTimeModel::default(),
+            last_report: None,
             admitted: 0,
             queued: Vec::new(),
-            computing: 0,
+            inflight_prefill_tokens: 0,
         }
     }
 
-    /// Takes a request; its number among those taken.
+    /// Submits a request and returns its admission sequence number.
     ///
     /// # Errors
-    /// As the engine.
+    /// Fails if the engine rejects the request.
     pub fn submit(&mut self, sequence: SequenceRequest) -> Result<u64, SubmitError> {
         let id = sequence.id;
         self.engine.submit(sequence)?;
@@ -77,12 +74,13 @@ impl SimWorker {
         Ok(self.admitted)
     }
 
-    /// Begins a step if none is under way: how long it takes, and who came into the batch.
+    /// Starts a step and returns its duration and the newly scheduled sequences, or `None` if the
+    /// worker is idle or mid-step.
     ///
     /// # Errors
-    /// As the engine.
-    pub fn begin(&mut self, now: Duration) -> Result<Option<(Duration, Vec<SequenceId>)>, EngineError> {
-        if self.stepping.is_some() {
+    /// Fails if the engine step fails.
+    pub fn begin_step(&mut self, now: Duration) -> Result<Option<(Duration, Vec<SequenceId>)>, EngineError> {
+        if self.current_step.is_some() {
             return Ok(None);
         }
         let before = self.engine.load();
@@ -91,54 +89,54 @@ impl SimWorker {
             return Ok(None);
         }
         let after = self.engine.load();
-        let takes = output.takes;
-        self.busy += takes;
-        self.until = now + takes;
-        self.computing = after.tokens_prefilled - before.tokens_prefilled;
-        self.rates.learn(StepFacts {
-            took: takes,
-            prefilled: after.tokens_prefilled - before.tokens_prefilled,
-            sampled: after.tokens_generated - before.tokens_generated,
+        let duration = output.simulated_time;
+        self.busy_time += duration;
+        self.step_ends_at = now + duration;
+        self.inflight_prefill_tokens = after.tokens_prefilled - before.tokens_prefilled;
+        self.step_time_model.observe(StepSample {
+            duration,
+            prefill_tokens: after.tokens_prefilled - before.tokens_prefilled,
+            sampled_tokens: after.tokens_generated - before.tokens_generated,
         });
-        self.stepping = Some(output);
+        self.current_step = Some(output);
         let scheduler = self.engine.scheduler();
-        let begun = |id: &SequenceId| scheduler.sequence(*id).is_none_or(|sequence| !sequence.blocks().is_empty());
-        let started: Vec<SequenceId> = self.queued.extract_if(.., |id| begun(id)).collect();
-        Ok(Some((takes, started)))
+        let is_scheduled = |id: &SequenceId| scheduler.sequence(*id).is_none_or(|sequence| !sequence.blocks().is_empty());
+        let started: Vec<SequenceId> = self.queued.extract_if(.., |id| is_scheduled(id)).collect();
+        Ok(Some((duration, started)))
     }
 
-    /// What the step under way gives when it has ended.
+    /// Ends the running step and returns its output.
     pub fn end_step(&mut self) -> Option<StepOutput> {
-        self.computing = 0;
-        self.stepping.take()
+        self.inflight_prefill_tokens = 0;
+        self.current_step.take()
     }
 
-    /// Its account. The engine computes a step before its time has passed; whoever asks meanwhile hears what a real one
-    /// would say, that the step's prompt tokens are still to come.
+    /// Returns the engine load. Steps execute eagerly, so the running step's prefill tokens are
+    /// added back as pending.
     #[must_use]
     pub fn load(&self) -> EngineLoad {
         let load = self.engine.load();
-        EngineLoad { prefill_tokens: load.prefill_tokens + self.computing, ..load }
+        EngineLoad { prefill_tokens: load.prefill_tokens + self.inflight_prefill_tokens, ..load }
     }
 
-    /// What it tells routers now, if it is time to.
+    /// Returns a load report if the load changed significantly or a heartbeat is due.
     pub fn report(&mut self, now: Duration) -> Option<LoadReport> {
         let report = LoadReport {
             worker: self.id.clone(),
             incarnation: self.incarnation,
             draining: false,
             load: self.load(),
-            rates: self.rates.rates(),
-            turn_age_ms: 0,
+            rates: self.step_time_model.rates(),
+            heartbeat_age_ms: 0,
             admitted: self.admitted,
-            link: starling_protocol::disagg::KvLink::default(),
+            transfer_rate: starling_protocol::disagg::KvTransferRate::default(),
             tiers: None,
         };
-        let due = self.told.as_ref().is_none_or(|(at, told)| now >= *at + HEARTBEAT || report.differs_much(told));
+        let due = self.last_report.as_ref().is_none_or(|(at, last_report)| now >= *at + HEARTBEAT_INTERVAL || report.differs_significantly(last_report));
         if !due {
             return None;
         }
-        self.told = Some((now, report.clone()));
+        self.last_report = Some((now, report.clone()));
         Some(report)
     }
 }

@@ -1,76 +1,75 @@
-//! Made-up traffic: conversations of several turns, and agents that branch.
-//!
-//! Called by `starling bench replay --sessions` and `--agentic`. Pure; a seed gives the same traffic every time.
+//! Seeded synthetic workloads: multi-turn conversations and branching agents.
 
 use std::time::Duration;
 
-use super::trace::Asked;
-use super::trace::Piece;
+use super::trace::TraceRequest;
+use super::trace::PromptSegment;
 use super::trace::mix;
 
-/// Conversations of several turns.
+/// Multi-turn chat workload. Lengths are uniform within 50% of their means.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Sessions {
-    /// How many.
+pub struct SessionWorkload {
+    /// Number of sessions.
     pub count: usize,
-    /// Of them begin in a second, Poisson.
+    /// Poisson arrival rate in sessions per second.
     pub rate: f64,
-    /// Turns of one, mean of a geometric distribution; at least 1.
+    /// Mean turns per session (geometric), at least 1.
     pub turns: f64,
-    /// Applications, each with a system prompt of its own that all its sessions begin with.
+    /// Number of distinct system prompts.
     pub applications: u64,
-    /// Tokens of a system prompt.
-    pub system: u32,
-    /// Tokens of the first question after it, mean; half to one and a half times that.
-    pub first: u32,
-    /// Tokens of each later question, mean likewise.
-    pub question: u32,
-    /// Tokens of an answer, mean likewise.
-    pub answer: u32,
-    /// Between an answer and the next question, mean, exponential.
-    pub think: Duration,
+    /// System prompt length.
+    pub system_tokens: u32,
+    /// Mean length of the first user message.
+    pub first_turn_tokens: u32,
+    /// Mean length of later user messages.
+    pub follow_up_tokens: u32,
+    /// Mean output length.
+    pub output_tokens: u32,
+    /// Mean delay between turns (exponential).
+    pub think_time: Duration,
 }
 
-impl Default for Sessions {
+impl Default for SessionWorkload {
     fn default() -> Self {
         Self {
             count: 1_000,
             rate: 10.0,
             turns: 4.0,
             applications: 16,
-            system: 512,
-            first: 1_536,
-            question: 96,
-            answer: 128,
-            think: Duration::from_secs(5),
+            system_tokens: 512,
+            first_turn_tokens: 1_536,
+            follow_up_tokens: 96,
+            output_tokens: 128,
+            think_time: Duration::from_secs(5),
         }
     }
 }
 
-/// Agents: each works in steps, and at some of them sends out helpers that go on from its context at the same time.
+/// Agentic workload in which each agent forks parallel subagents that share its context. Lengths
+/// are uniform within 50% of their means.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Agents {
-    /// How many.
+pub struct AgentWorkload {
+    /// Number of agents.
     pub count: usize,
-    /// Of them begin in a second, Poisson.
+    /// Poisson arrival rate in agents per second.
     pub rate: f64,
-    /// Steps of one before and after it branches.
+    /// Steps before the fork, and again after the join.
     pub steps: u32,
-    /// Helpers at once.
+    /// Subagents per agent.
     pub branches: u32,
-    /// Steps of each helper.
+    /// Steps per subagent.
     pub depth: u32,
-    /// Tokens of instructions and tools, the same for all.
-    pub system: u32,
-    /// Tokens of a tool's result, mean; half to one and a half times that.
-    pub result: u32,
-    /// Tokens of an answer, mean likewise.
-    pub answer: u32,
-    /// A tool's run, mean, exponential.
-    pub tool: Duration,
+    /// Length of the shared instructions and tool definitions.
+    pub system_tokens: u32,
+    /// Mean tool result length.
+    pub tool_result_tokens: u32,
+    /// Mean output length.
+    pub output_tokens: u32,
+    /// Mean tool call duration (exponential).
+    pub tool_latency: Duration,
 }
 
-impl Default for Agents {
+impl Default for AgentWorkload {
     fn default() -> Self {
         Self {
             count: 200,
@@ -78,139 +77,139 @@ impl Default for Agents {
             steps: 3,
             branches: 4,
             depth: 3,
-            system: 4_096,
-            result: 768,
-            answer: 160,
-            tool: Duration::from_secs(2),
+            system_tokens: 4_096,
+            tool_result_tokens: 768,
+            output_tokens: 160,
+            tool_latency: Duration::from_secs(2),
         }
     }
 }
 
-/// The requests of such sessions; those of a session stand behind each other.
+/// Generates a chat trace in which each session's requests are contiguous.
 #[must_use]
-pub fn sessions(what: &Sessions, seed: u64) -> Vec<Asked> {
-    let mut draws = Draws(mix(seed, 1));
-    let (mut asked, mut begin) = (Vec::new(), 0.0);
-    for session in 0..what.count as u64 {
-        begin += draws.exponential(1.0 / what.rate.max(1e-9));
-        let application = draws.below(what.applications.max(1));
-        let own = mix(mix(seed, 2), session);
-        let system = Piece { id: mix(mix(seed, 3), application), tokens: what.system };
-        let mut pieces = vec![system, Piece { id: own, tokens: draws.around(what.first) }];
+pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequest> {
+    let mut rng = WorkloadRng(mix(seed, 1));
+    let (mut trace, mut start_secs) = (Vec::new(), 0.0);
+    for session in 0..workload.count as u64 {
+        start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
+        let application = rng.next_bounded(workload.applications.max(1));
+        let segment_seed = mix(mix(seed, 2), session);
+        let system = PromptSegment { id: mix(mix(seed, 3), application), tokens: workload.system_tokens };
+        let mut segments = vec![system, PromptSegment { id: segment_seed, tokens: rng.sample_length(workload.first_turn_tokens) }];
         let (mut last, mut turn): (Option<usize>, u64) = (None, 0);
         loop {
-            let at = match last {
-                None => Duration::from_secs_f64(begin),
-                Some(_) => draws.pause(what.think),
+            let arrival_offset = match last {
+                None => Duration::from_secs_f64(start_secs),
+                Some(_) => rng.sample_delay(workload.think_time),
             };
-            let answer = draws.around(what.answer);
-            asked.push(follow(&asked, std::mem::take(&mut pieces), last.into_iter().collect(), at, answer));
-            if draws.unit() >= 1.0 - 1.0 / what.turns.max(1.0) {
+            let output_tokens = rng.sample_length(workload.output_tokens);
+            trace.push(build_request(&trace, std::mem::take(&mut segments), last.into_iter().collect(), arrival_offset, output_tokens));
+            if rng.next_f64() >= 1.0 - 1.0 / workload.turns.max(1.0) {
                 break;
             }
-            (last, turn) = (Some(asked.len() - 1), turn + 1);
-            pieces.push(Piece { id: mix(own, turn), tokens: draws.around(what.question) });
+            (last, turn) = (Some(trace.len() - 1), turn + 1);
+            segments.push(PromptSegment { id: mix(segment_seed, turn), tokens: rng.sample_length(workload.follow_up_tokens) });
         }
     }
-    asked
+    trace
 }
 
-/// The requests of such agents.
+/// Generates an agentic trace.
 #[must_use]
-pub fn agents(what: &Agents, seed: u64) -> Vec<Asked> {
-    let mut draws = Draws(mix(seed, 11));
-    let (mut asked, mut begin) = (Vec::new(), 0.0);
-    for agent in 0..what.count as u64 {
-        begin += draws.exponential(1.0 / what.rate.max(1e-9));
-        let mut script = Script { what, draws: &mut draws, asked: &mut asked, own: mix(mix(seed, 12), agent), said: 0 };
-        let system = Piece { id: mix(seed, 13), tokens: what.system };
-        let task = script.piece();
-        let first = script.ask(vec![system, task], Vec::new(), Duration::from_secs_f64(begin));
-        let before = script.chain(first, what.steps.saturating_sub(1));
-        let helpers: Vec<usize> = (0..what.branches).map(|_| script.helper(before)).collect();
-        // The agent goes on from its own context with what each helper found.
-        let found: Vec<Piece> = (0..what.branches.max(1)).map(|_| script.piece()).collect();
-        let pause = script.draws.pause(what.tool);
-        let waits = std::iter::once(before).chain(helpers).collect();
-        let joined = script.ask(found, waits, pause);
-        script.chain(joined, what.steps.saturating_sub(1));
+pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest> {
+    let mut rng = WorkloadRng(mix(seed, 11));
+    let (mut trace, mut start_secs) = (Vec::new(), 0.0);
+    for agent in 0..workload.count as u64 {
+        start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
+        let mut builder = AgentTraceBuilder { workload, rng: &mut rng, trace: &mut trace, segment_seed: mix(mix(seed, 12), agent), num_segments: 0 };
+        let system = PromptSegment { id: mix(seed, 13), tokens: workload.system_tokens };
+        let task = builder.next_segment();
+        let first = builder.add_request(vec![system, task], Vec::new(), Duration::from_secs_f64(start_secs));
+        let fork_point = builder.add_steps(first, workload.steps.saturating_sub(1));
+        let subagents: Vec<usize> = (0..workload.branches).map(|_| builder.add_subagent(fork_point)).collect();
+        // Join: append the subagents' results to the agent's context.
+        let results: Vec<PromptSegment> = (0..workload.branches.max(1)).map(|_| builder.next_segment()).collect();
+        let pause = builder.rng.sample_delay(workload.tool_latency);
+        let dependencies = std::iter::once(fork_point).chain(subagents).collect();
+        let joined = builder.add_request(results, dependencies, pause);
+        builder.add_steps(joined, workload.steps.saturating_sub(1));
     }
-    asked
+    trace
 }
 
-/// One agent as it is written down.
-struct Script<'a> {
-    what: &'a Agents,
-    draws: &'a mut Draws,
-    asked: &'a mut Vec<Asked>,
-    own: u64,
-    said: u64,
+/// Appends one agent's requests to a trace.
+struct AgentTraceBuilder<'a> {
+    workload: &'a AgentWorkload,
+    rng: &'a mut WorkloadRng,
+    trace: &'a mut Vec<TraceRequest>,
+    segment_seed: u64,
+    num_segments: u64,
 }
 
-impl Script<'_> {
-    fn piece(&mut self) -> Piece {
-        self.said += 1;
-        Piece { id: mix(self.own, self.said), tokens: self.draws.around(self.what.result) }
+impl AgentTraceBuilder<'_> {
+    fn next_segment(&mut self) -> PromptSegment {
+        self.num_segments += 1;
+        PromptSegment { id: mix(self.segment_seed, self.num_segments), tokens: self.rng.sample_length(self.workload.tool_result_tokens) }
     }
 
-    fn ask(&mut self, pieces: Vec<Piece>, after: Vec<usize>, at: Duration) -> usize {
-        let answer = self.draws.around(self.what.answer);
-        self.asked.push(follow(self.asked, pieces, after, at, answer));
-        self.asked.len() - 1
+    fn add_request(&mut self, segments: Vec<PromptSegment>, dependencies: Vec<usize>, arrival_offset: Duration) -> usize {
+        let output_tokens = self.rng.sample_length(self.workload.output_tokens);
+        self.trace.push(build_request(self.trace, segments, dependencies, arrival_offset, output_tokens));
+        self.trace.len() - 1
     }
 
-    /// So many more steps, each after the one before it.
-    fn chain(&mut self, from: usize, steps: u32) -> usize {
-        (0..steps).fold(from, |last, _| {
-            let piece = self.piece();
-            let pause = self.draws.pause(self.what.tool);
-            self.ask(vec![piece], vec![last], pause)
+    /// Appends sequential steps and returns the index of the last.
+    fn add_steps(&mut self, parent: usize, steps: u32) -> usize {
+        (0..steps).fold(parent, |last, _| {
+            let segment = self.next_segment();
+            let pause = self.rng.sample_delay(self.workload.tool_latency);
+            self.add_request(vec![segment], vec![last], pause)
         })
     }
 
-    /// A helper goes on from the agent's context with a task of its own; its first step comes at once.
-    fn helper(&mut self, from: usize) -> usize {
-        let task = self.piece();
-        let first = self.ask(vec![task], vec![from], Duration::from_millis(10));
-        self.chain(first, self.what.depth.saturating_sub(1))
+    /// Forks a subagent from `parent` and returns the index of its last step.
+    fn add_subagent(&mut self, parent: usize) -> usize {
+        let task = self.next_segment();
+        let first = self.add_request(vec![task], vec![parent], Duration::from_millis(10));
+        self.add_steps(first, self.workload.depth.saturating_sub(1))
     }
 }
 
-fn follow(earlier: &[Asked], pieces: Vec<Piece>, after: Vec<usize>, at: Duration, answer: u32) -> Asked {
-    let base = after.first().and_then(|base| earlier.get(*base)).map_or(0, |base| base.prompt + base.answer);
-    let prompt = base + pieces.iter().map(|piece| piece.tokens).sum::<u32>();
-    Asked { at, prompt, answer, pieces, after }
+fn build_request(earlier: &[TraceRequest], segments: Vec<PromptSegment>, dependencies: Vec<usize>, arrival_offset: Duration, output_tokens: u32) -> TraceRequest {
+    let base = dependencies.first().and_then(|base| earlier.get(*base)).map_or(0, |base| base.prompt_tokens + base.output_tokens);
+    let prompt_tokens = base + segments.iter().map(|segment| segment.tokens).sum::<u32>();
+    TraceRequest { arrival_offset, prompt_tokens, output_tokens, segments, dependencies }
 }
 
-/// A sequence of random numbers.
+/// Counter-based pseudorandom number generator.
 #[derive(Debug)]
-struct Draws(u64);
+struct WorkloadRng(u64);
 
-impl Draws {
-    fn next(&mut self) -> u64 {
+impl WorkloadRng {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(1);
         mix(self.0, 0x5eed)
     }
 
-    /// In [0, 1).
-    fn unit(&mut self) -> f64 {
-        (self.next() >> 11) as f64 / (1u64 << 53) as f64
+    /// Samples uniformly from `[0, 1)`.
+    fn next_f64(&mut self) -> f64 {
+        (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+    fn next_bounded(&mut self, bound: u64) -> u64 {
+        self.next_u64() % bound
     }
 
     fn exponential(&mut self, mean: f64) -> f64 {
-        -mean * (1.0 - self.unit()).ln()
+        -mean * (1.0 - self.next_f64()).ln()
     }
 
-    fn pause(&mut self, mean: Duration) -> Duration {
+    fn sample_delay(&mut self, mean: Duration) -> Duration {
         Duration::from_secs_f64(self.exponential(mean.as_secs_f64()))
     }
 
-    /// Evenly from half to one and a half times the mean, at least 1.
-    fn around(&mut self, mean: u32) -> u32 {
-        (f64::from(mean) * (0.5 + self.unit())).round().max(1.0) as u32
+    /// Samples uniformly within 50% of `mean`, with a minimum of 1.
+    fn sample_length(&mut self, mean: u32) -> u32 {
+        (f64::from(mean) * (0.5 + self.next_f64())).round().max(1.0) as u32
     }
 }

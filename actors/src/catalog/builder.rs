@@ -1,6 +1,7 @@
 //! Builds the routing catalog from a discovery snapshot.
 //!
-//! A worker is included once it is [routable](NodeView::routable) and its model card has been fetched.
+//! A worker is included once it is [routable](NodeView::routable) and its model card has been
+//! fetched.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::discovery::NodeState;
 use starling_cluster::discovery::NodeView;
-use starling_cluster::discovery::Routable;
+use starling_cluster::discovery::Routability;
 use starling_cluster::discovery::Snapshot;
 use starling_ids::ModelId;
 use starling_ids::WorkerId;
@@ -21,59 +22,59 @@ use starling_protocol::model::VersionedModel;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogModel;
 use starling_router::catalog::CatalogWorker;
-use starling_router::catalog::PARTS;
-use starling_router::sharding::partitioning::PARTS_MAX;
+use starling_router::catalog::PARTITIONS_LABEL_PREFIX;
+use starling_router::sharding::partitioning::MAX_PARTITIONS;
 
-/// What is known of a card.
+/// The local state of a worker's model card.
 #[derive(Debug, Clone)]
-pub enum Card {
-    /// Not here yet.
+pub enum CardState {
+    /// Not fetched yet.
     Missing,
-    /// What a worker can do.
-    Known(Arc<Capabilities>),
-    /// Bytes that are no card to this release.
+    /// Fetched and decoded.
+    Loaded(Arc<Capabilities>),
+    /// Fetched, but this release cannot decode it.
     Unreadable,
 }
 
-/// Reads the directory; `cards` gives what is known of a worker's card.
+/// Builds a catalog from `snapshot`, looking up model cards with `cards`.
 #[must_use]
-pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> Card) -> Catalog {
+pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardState) -> Catalog {
     let mut catalog = Catalog::default();
     for (view, instance, routable) in snapshot.routable(InstanceKind::Worker) {
         add_worker(&mut catalog, view, instance, routable, &cards);
     }
-    let named = snapshot.instances(InstanceKind::Worker).filter_map(|(_, instance)| instance.model.clone());
-    catalog.announced = named.collect();
-    let cut = snapshot.instances(InstanceKind::Worker).filter(|(view, instance)| {
+    let announced = snapshot.instances(InstanceKind::Worker).filter_map(|(_, instance)| instance.model.clone());
+    catalog.announced = announced.collect();
+    let temporarily_unavailable = snapshot.instances(InstanceKind::Worker).filter(|(view, instance)| {
         instance.lifecycle == Lifecycle::Serving && (view.state == NodeState::Unreachable || view.record.partial)
     });
-    catalog.awaited.extend(cut.filter_map(|(_, instance)| instance.model.clone()));
+    catalog.pending_models.extend(temporarily_unavailable.filter_map(|(_, instance)| instance.model.clone()));
     let unreachable = snapshot.instances(InstanceKind::Worker).filter(|(view, instance)| {
         instance.lifecycle == Lifecycle::Serving && view.state == NodeState::Unreachable
     });
-    catalog.cut_off.extend(unreachable.filter_map(|(view, instance)| {
+    catalog.disconnected.extend(unreachable.filter_map(|(view, instance)| {
         let index = endpoints::worker_index(&instance.endpoint)?;
         Some((WorkerId { node: view.record.node.clone(), index }, view.record.incarnation))
     }));
-    let unread = snapshot.nodes.iter().any(|view| view.record.version == 0);
-    catalog.blank = unread && catalog.announced.is_empty();
+    let has_unsynced_nodes = snapshot.nodes.iter().any(|view| view.record.version == 0);
+    catalog.is_syncing = has_unsynced_nodes && catalog.announced.is_empty();
     for (view, instance, routable) in snapshot.routable(InstanceKind::Router) {
-        add_parts(&mut catalog, instance);
-        let suspect = routable == Routable::LastResort;
-        let list = if suspect { &mut catalog.routers_suspect } else { &mut catalog.routers };
+        add_partition_counts(&mut catalog, instance);
+        let suspect = routable == Routability::LastResort;
+        let list = if suspect { &mut catalog.suspect_routers } else { &mut catalog.routers };
         list.push(view.record.node.clone());
     }
     catalog
 }
 
-/// What a router wishes for hot models: the highest wish of all is in force.
-fn add_parts(catalog: &mut Catalog, router: &Instance) {
+/// Merges a router's desired partition counts into the catalog. The highest count for a model wins.
+fn add_partition_counts(catalog: &mut Catalog, router: &Instance) {
     for (key, value) in &router.labels {
-        let Some(model) = key.strip_prefix(PARTS).and_then(|name| ModelId::new(name).ok()) else { continue };
-        let wish = value.parse().unwrap_or(1).clamp(1, PARTS_MAX);
-        if wish > 1 {
-            let parts = catalog.parts.entry(model).or_insert(1);
-            *parts = wish.max(*parts);
+        let Some(model) = key.strip_prefix(PARTITIONS_LABEL_PREFIX).and_then(|name| ModelId::new(name).ok()) else { continue };
+        let desired = value.parse().unwrap_or(1).clamp(1, MAX_PARTITIONS);
+        if desired > 1 {
+            let partitions = catalog.partitions.entry(model).or_insert(1);
+            *partitions = desired.max(*partitions);
         }
     }
 }
@@ -82,22 +83,22 @@ fn add_worker(
     catalog: &mut Catalog,
     view: &NodeView,
     instance: &Instance,
-    routable: Routable,
-    cards: impl Fn(BlobDigest) -> Card,
+    routable: Routability,
+    cards: impl Fn(BlobDigest) -> CardState,
 ) {
     let Some(index) = endpoints::worker_index(&instance.endpoint) else { return };
     let id = WorkerId { node: view.record.node.clone(), index };
-    // Only the vital part of its record has come: the rest is on its way.
+    // Skip the worker until its node's full record arrives.
     let Some(digest) = instance.card.filter(|_| !view.record.partial) else { return };
     let capabilities = match cards(digest) {
-        Card::Known(capabilities) => capabilities,
-        Card::Missing => {
-            catalog.missing.insert(digest.0);
-            catalog.awaited.extend(instance.model.clone());
+        CardState::Loaded(capabilities) => capabilities,
+        CardState::Missing => {
+            catalog.missing_cards.insert(digest.0);
+            catalog.pending_models.extend(instance.model.clone());
             return;
         }
-        Card::Unreadable => {
-            catalog.refused
+        CardState::Unreadable => {
+            catalog.rejected
                 .push((id, "unreadable model card; run the same Starling release on every node".to_owned()));
             return;
         }
@@ -106,22 +107,22 @@ fn add_worker(
         id,
         incarnation: view.record.incarnation,
         limits: capabilities.limits.clone(),
-        // A word of a newer release is no reason to leave a worker out.
+        // An unknown role from a newer release must not exclude the worker.
         role: instance.labels.get("role").and_then(|role| role.parse().ok()).unwrap_or_default(),
-        suspect: routable == Routable::LastResort,
-        labels: Arc::new(labels(view, instance)),
+        suspect: routable == Routability::LastResort,
+        labels: Arc::new(merge_labels(view, instance)),
     };
     let card = &capabilities.card;
     let empty = || CatalogModel { card: card.clone(), bundle: None, workers: Vec::new() };
-    let model = catalog.models.entry(VersionedModel::of(card)).or_insert_with(empty);
+    let model = catalog.models.entry(VersionedModel::from_card(card)).or_insert_with(empty);
     model.bundle = model.bundle.or(instance.bundle.map(|digest| digest.0));
     model.workers.push(worker);
 }
 
-/// Labels of the node, and over them those of the instance but the epoch, which is another one after every restart.
-fn labels(view: &NodeView, instance: &Instance) -> Labels {
-    let own = instance.labels.iter().filter(|(key, _)| *key != "epoch");
-    view.record.labels.iter().chain(own).map(|(key, value)| (key.clone(), value.clone())).collect()
+/// Overlays instance labels on node labels, omitting `epoch`, which changes on every restart.
+fn merge_labels(view: &NodeView, instance: &Instance) -> Labels {
+    let instance_labels = instance.labels.iter().filter(|(key, _)| *key != "epoch");
+    view.record.labels.iter().chain(instance_labels).map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
-//! The directory as the cast reads it: a catalog, read anew only when the directory or a card changed.
+//! Caches the routing catalog and rebuilds it when the directory changes or a model card arrives.
 //!
-//! Called by the client, the indexer and the router shard of a node. Owns the tasks that follow the directory and fetch
-//! cards; they end with it. Bounds: one fetch a card, [`FETCHES_MAX`] at one time.
+//! Background tasks watch the directory and fetch missing cards. Dropping the cache stops them.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -22,82 +21,80 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio::time::timeout_at;
 
-use super::model_cards::Cards;
+use super::model_cards::ModelCardCache;
 use super::builder::build_catalog;
 use starling_router::catalog::Catalog;
 use starling_router::recent_models::RecentModels;
 
-/// How long a request waits for a model whose workers serve and cannot be reached this moment. Links are dialled again within
-/// this time, and gossip declares the dead.
-pub(crate) const REACH_WAIT: Duration = Duration::from_secs(5);
+/// How long a request waits for temporarily unreachable workers. Long enough for links to reconnect
+/// or gossip to declare the node dead.
+pub(crate) const MODEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Cards being fetched at one time.
-const FETCHES_MAX: usize = 32;
-/// Longest fetch of a card; then it is asked for again.
-const FETCH_TIME_MAX: Duration = Duration::from_secs(10);
-/// Between two tries for a card that nobody gave.
-const AGAIN: Duration = Duration::from_millis(500);
+const MAX_CONCURRENT_FETCHES: usize = 32;
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const FETCH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Shared by everybody on a node who needs to know which workers there are.
+/// A node's shared, up-to-date catalog of models and workers.
 #[derive(Debug)]
-pub struct View {
+pub struct CatalogCache {
     mesh: Mesh,
-    cards: Cards,
-    read: ArcSwapOption<Read>,
-    /// Rises with every change of the directory and with every card that came.
+    cards: ModelCardCache,
+    cached: ArcSwapOption<CachedCatalog>,
+    /// Generation counter, incremented on each directory change and completed card fetch.
     changes: watch::Sender<u64>,
-    fetching: Mutex<BTreeSet<BlobDigest>>,
+    pending_fetches: Mutex<BTreeSet<BlobDigest>>,
     recent_models: Mutex<RecentModels>,
     tasks: TaskOwner,
 }
 
 #[derive(Debug)]
-struct Read {
+struct CachedCatalog {
     snapshot: Arc<Snapshot>,
-    change: u64,
+    generation: u64,
     catalog: Arc<Catalog>,
 }
 
-impl View {
-    /// A view of this node's directory. Must be called within the runtime: it follows the directory from now on.
+impl CatalogCache {
+    /// Creates the cache and starts watching the directory. Must be called within a tokio runtime.
     #[must_use]
     pub fn new(mesh: &Mesh) -> Arc<Self> {
-        let view = Arc::new(Self {
+        let cache = Arc::new(Self {
             mesh: mesh.clone(),
-            cards: Cards::default(),
-            read: ArcSwapOption::empty(),
+            cards: ModelCardCache::default(),
+            cached: ArcSwapOption::empty(),
             changes: watch::Sender::new(0),
-            fetching: Mutex::default(),
+            pending_fetches: Mutex::default(),
             recent_models: Mutex::default(),
-            tasks: TaskOwner::isolated(FETCHES_MAX + 1),
+            tasks: TaskOwner::isolated(MAX_CONCURRENT_FETCHES + 1),
         });
-        let follower = follow(Arc::downgrade(&view), mesh.watch());
-        if !view.tasks.tasks().spawn(follower) {
-            tracing::error!("the directory is not followed");
+        let watcher = watch_directory(Arc::downgrade(&cache), mesh.watch());
+        if !cache.tasks.spawner().spawn(watcher) {
+            tracing::error!("failed to spawn the directory watcher");
         }
-        view
+        cache
     }
 
-    /// What can be asked for now.
+    /// Returns the current catalog, rebuilding it if stale.
     #[must_use]
     pub fn catalog(self: &Arc<Self>) -> Arc<Catalog> {
-        let (change, snapshot) = (*self.changes.borrow(), self.mesh.snapshot());
-        if let Some(read) = self.read.load().as_ref()
-            && read.change == change
-            && Arc::ptr_eq(&read.snapshot, &snapshot)
+        let (generation, snapshot) = (*self.changes.borrow(), self.mesh.snapshot());
+        if let Some(cached) = self.cached.load().as_ref()
+            && cached.generation == generation
+            && Arc::ptr_eq(&cached.snapshot, &snapshot)
         {
-            return read.catalog.clone();
+            return cached.catalog.clone();
         }
         let blobs = self.mesh.blobs();
         let catalog = Arc::new(build_catalog(&snapshot, |digest| self.cards.get(&blobs, digest)));
-        catalog.missing.iter().for_each(|digest| self.fetch(BlobDigest(*digest)));
-        // Recorded before the new catalog is visible, so that a departing model is never briefly unknown.
-        if let Some(previous) = self.read.load().as_ref() {
+        catalog.missing_cards.iter().for_each(|digest| self.spawn_fetch(BlobDigest(*digest)));
+        // Recorded before the new catalog is visible, so that a departing model is never briefly
+        // unknown.
+        if let Some(previous) = self.cached.load().as_ref() {
             for model in previous.catalog.announced.difference(&catalog.announced) {
                 self.recent_models().record(model, Instant::now().into_std());
             }
         }
-        self.read.store(Some(Arc::new(Read { snapshot, change, catalog: catalog.clone() })));
+        self.cached.store(Some(Arc::new(CachedCatalog { snapshot, generation, catalog: catalog.clone() })));
         catalog
     }
 
@@ -111,52 +108,54 @@ impl View {
         self.recent_models.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves with every change of the directory, and with every card that came.
+    /// Subscribes to catalog changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Resolves when a model can be asked for, when there is nothing to wait for, or at `until`, whichever is first.
-    pub async fn reach(self: &Arc<Self>, model: &ModelId, until: Instant) {
+    /// Waits until the model is routable, no worker for it is pending, or `deadline` passes.
+    pub async fn wait_for_model(self: &Arc<Self>, model: &ModelId, deadline: Instant) {
         let mut changes = self.watch();
-        let came = async { while self.catalog().may_come(model) && changes.changed().await.is_ok() {} };
-        // Whoever waited looks at the catalog again, also when the time is over.
-        timeout_at(until, came).await.ok();
+        let settled = async { while self.catalog().is_pending(model) && changes.changed().await.is_ok() {} };
+        // Callers recheck the catalog, so a timeout is not an error.
+        timeout_at(deadline, settled).await.ok();
     }
 
-    /// The node.
+    /// Returns the node's mesh handle.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
     }
 
-    fn fetching(&self) -> std::sync::MutexGuard<'_, BTreeSet<BlobDigest>> {
-        self.fetching.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending_fetches(&self) -> std::sync::MutexGuard<'_, BTreeSet<BlobDigest>> {
+        self.pending_fetches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fetches a card in the background. One for which there is no room is asked for when the catalog is read next.
-    fn fetch(self: &Arc<Self>, digest: BlobDigest) {
-        if !self.fetching().insert(digest) {
+    /// Fetches a card in the background. At the concurrency limit, the fetch is deferred to the
+    /// next rebuild.
+    fn spawn_fetch(self: &Arc<Self>, digest: BlobDigest) {
+        if !self.pending_fetches().insert(digest) {
             return;
         }
-        if !self.tasks.tasks().spawn(fetch(Arc::downgrade(self), digest)) {
-            self.fetching().remove(&digest);
+        if !self.tasks.spawner().spawn(fetch_card(Arc::downgrade(self), digest)) {
+            self.pending_fetches().remove(&digest);
         }
     }
 
-    /// The catalog is read anew.
-    fn changed(self: &Arc<Self>) {
-        self.changes.send_modify(|change| *change += 1);
+    fn invalidate(self: &Arc<Self>) {
+        self.changes.send_modify(|generation| *generation += 1);
     }
 }
 
-/// Reads the catalog at every change, so that cards are fetched before somebody waits for them.
-async fn follow(view: Weak<View>, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
+/// Rebuilds the catalog on every directory change, so that cards are fetched before requests need
+/// them.
+async fn watch_directory(cache: Weak<CatalogCache>, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
     loop {
-        let Some(strong) = view.upgrade() else { return };
-        strong.changed();
-        // No actor restarts this task. The catalog is rebuilt from each snapshot, so a panic leaves no partial state.
+        let Some(strong) = cache.upgrade() else { return };
+        strong.invalidate();
+        // No actor restarts this task. The catalog is rebuilt from each snapshot, so a panic leaves
+        // no partial state.
         drop(catch_unwind(AssertUnwindSafe(|| strong.catalog())));
         drop(strong);
         if snapshots.changed().await.is_err() {
@@ -165,20 +164,21 @@ async fn follow(view: Weak<View>, mut snapshots: watch::Receiver<Arc<Snapshot>>)
     }
 }
 
-/// Ends with the card, or with a pause after which whoever reads the catalog asks for it again.
-async fn fetch(view: Weak<View>, digest: BlobDigest) {
-    let Some(blobs) = view.upgrade().map(|view| view.mesh.blobs()) else { return };
-    let fetched = blobs.get(digest, FETCH_TIME_MAX).await;
+/// Fetches one card and rebuilds the catalog. After a failure, the delayed rebuild triggers a
+/// retry.
+async fn fetch_card(cache: Weak<CatalogCache>, digest: BlobDigest) {
+    let Some(blobs) = cache.upgrade().map(|cache| cache.mesh.blobs()) else { return };
+    let fetched = blobs.get(digest, FETCH_TIMEOUT).await;
     drop(blobs);
     if let Err(error) = &fetched {
-        tracing::warn!(%digest, %error, "a worker's card is not here; the worker is not asked until it is");
-        tokio::time::sleep(AGAIN).await;
+        tracing::warn!(%digest, %error, "failed to fetch model card; its workers are not routable until a retry succeeds");
+        tokio::time::sleep(FETCH_RETRY_DELAY).await;
     }
-    let Some(view) = view.upgrade() else { return };
+    let Some(cache) = cache.upgrade() else { return };
     if let Ok(bytes) = fetched {
-        view.cards.note(digest, &bytes);
+        cache.cards.decode_and_insert(digest, &bytes);
     }
-    view.fetching().remove(&digest);
-    view.changed();
-    drop(view.catalog());
+    cache.pending_fetches().remove(&digest);
+    cache.invalidate();
+    drop(cache.catalog());
 }

@@ -1,7 +1,7 @@
 //! The catalog of models and workers, built on service discovery.
 //!
-//! Workers register their endpoints in the directory and publish a model card as a content-addressed blob. Every
-//! node joins the two into a cached catalog for routing.
+//! Workers register their endpoints in the directory and publish a model card as a
+//! content-addressed blob. Every node joins the two into a cached catalog for routing.
 
 pub mod builder;
 pub mod cache;

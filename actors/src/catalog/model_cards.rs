@@ -1,7 +1,4 @@
-//! The cards of workers: what each can do, as blobs that everybody fetches by digest.
-//!
-//! Called by workers, which put them, and by [`super::cache::View`], which reads the directory through them. Bounds:
-//! [`KEPT_MAX`] decoded cards; fetches as the blobs bound them.
+//! Publishes model cards as content-addressed blobs and caches the decoded cards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,50 +10,48 @@ use starling_cluster::blobs::BlobDigest;
 use starling_cluster::blobs::Blobs;
 use starling_cluster::mesh::Mesh;
 
-use super::builder::Card;
+use super::builder::CardState;
 
-/// Decoded cards kept; beyond it all are read anew from the blobs, which keep the bytes.
-const KEPT_MAX: usize = 4_096;
+/// The cache is cleared at this size and refilled from the blob store.
+const MAX_CACHED_CARDS: usize = 4_096;
 
-/// Holds a value as a blob for other nodes; `None` when that fails, which is logged.
-pub(crate) fn put<T: serde::Serialize>(mesh: &Mesh, value: &T) -> Option<BlobDigest> {
-    let held = rmp_serde::to_vec(value).map_err(|error| error.to_string());
-    match held.and_then(|bytes| mesh.blobs().put(bytes).map_err(|error| error.to_string())) {
+/// Stores `value` as a blob that other nodes can fetch. Logs and returns `None` on failure.
+pub(crate) fn publish_blob<T: serde::Serialize>(mesh: &Mesh, value: &T) -> Option<BlobDigest> {
+    let encoded = rmp_serde::to_vec(value).map_err(|error| error.to_string());
+    match encoded.and_then(|bytes| mesh.blobs().put(bytes).map_err(|error| error.to_string())) {
         Ok(digest) => Some(digest),
         Err(error) => {
-            tracing::error!(error, "a card or a tokenizer cannot be held for other nodes");
+            tracing::error!(error, "failed to publish model card or tokenizer blob");
             None
         }
     }
 }
 
-/// Cards read so far, and those being fetched.
 #[derive(Debug, Default)]
-pub(crate) struct Cards {
-    read: Mutex<BTreeMap<BlobDigest, Card>>,
+pub(crate) struct ModelCardCache {
+    decoded: Mutex<BTreeMap<BlobDigest, CardState>>,
 }
 
-impl Cards {
-    /// What is known of a card now; what this node holds as a blob is known.
-    pub(crate) fn get(&self, blobs: &Blobs, digest: BlobDigest) -> Card {
+impl ModelCardCache {
+    /// Looks up a card in the cache, then in the local blob store.
+    pub(crate) fn get(&self, blobs: &Blobs, digest: BlobDigest) -> CardState {
         if let Some(card) = self.lock().get(&digest) {
             return card.clone();
         }
-        blobs.held(digest).map_or(Card::Missing, |bytes| self.note(digest, &bytes))
+        blobs.get_local(digest).map_or(CardState::Missing, |bytes| self.decode_and_insert(digest, &bytes))
     }
 
-    /// Reads the bytes of a card.
-    pub(crate) fn note(&self, digest: BlobDigest, bytes: &[u8]) -> Card {
-        let card = rmp_serde::from_slice(bytes).map_or(Card::Unreadable, |card| Card::Known(Arc::new(card)));
-        let mut read = self.lock();
-        if read.len() >= KEPT_MAX {
-            read.clear();
+    pub(crate) fn decode_and_insert(&self, digest: BlobDigest, bytes: &[u8]) -> CardState {
+        let card = rmp_serde::from_slice(bytes).map_or(CardState::Unreadable, |card| CardState::Loaded(Arc::new(card)));
+        let mut decoded = self.lock();
+        if decoded.len() >= MAX_CACHED_CARDS {
+            decoded.clear();
         }
-        read.insert(digest, card.clone());
+        decoded.insert(digest, card.clone());
         card
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<BlobDigest, Card>> {
-        self.read.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<BlobDigest, CardState>> {
+        self.decoded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,38 +1,39 @@
-//! Writes this node's own entries in the directory.
+//! Registers this node's instances in the service directory.
 
 use starling_cluster::discovery::Instance;
 use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 
-/// Adds or replaces an entry. What is not given stays as it was.
-pub(crate) fn announce(mesh: &Mesh, mut instance: Instance) {
+/// Adds or updates an instance, keeping its previous card, bundle, capacity, layout and labels
+/// where unset.
+pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
     let published = mesh.publish(move |record| {
-        match record.instances.binary_search_by(|known| known.endpoint.cmp(&instance.endpoint)) {
-            Ok(at) => {
-                let known = &mut record.instances[at];
-                instance.card = instance.card.or(known.card);
-                instance.bundle = instance.bundle.or(known.bundle);
-                instance.capacity = instance.capacity.or(known.capacity);
-                instance.layout = instance.layout.or(known.layout);
-                for (key, value) in std::mem::take(&mut known.labels) {
+        match record.instances.binary_search_by(|existing| existing.endpoint.cmp(&instance.endpoint)) {
+            Ok(index) => {
+                let existing = &mut record.instances[index];
+                instance.card = instance.card.or(existing.card);
+                instance.bundle = instance.bundle.or(existing.bundle);
+                instance.capacity = instance.capacity.or(existing.capacity);
+                instance.layout = instance.layout.or(existing.layout);
+                for (key, value) in std::mem::take(&mut existing.labels) {
                     instance.labels.entry(key).or_insert(value);
                 }
-                *known = instance;
+                *existing = instance;
             }
-            Err(at) => record.instances.insert(at, instance),
+            Err(index) => record.instances.insert(index, instance),
         }
     });
-    log(published);
+    log_publish_error(published);
 }
 
-/// Takes an entry away.
-pub(crate) fn withdraw(mesh: &Mesh, endpoint: &EndpointName) {
-    log(mesh.publish(|record| record.instances.retain(|known| known.endpoint != *endpoint)));
+pub(crate) fn deregister_instance(mesh: &Mesh, endpoint: &EndpointName) {
+    log_publish_error(mesh.publish(|record| record.instances.retain(|existing| existing.endpoint != *endpoint)));
 }
 
-/// A record that is too large, or a step that no life has, says so here; the entry stays as it was.
-fn log(published: Result<(), impl std::fmt::Display>) {
+/// Publishing fails on an oversized record or an invalid lifecycle transition, leaving the entry
+/// unchanged.
+fn log_publish_error(published: Result<(), impl std::fmt::Display>) {
     if let Err(error) = published {
-        tracing::error!(%error, "the directory's entry was not changed");
+        tracing::error!(%error, "failed to update directory entry");
     }
 }

@@ -1,18 +1,17 @@
-//! One request on its way: to a worker that takes it, and on to another one when that is lost.
+//! Dispatches one request to a worker, with retries and mid-stream failover.
 //!
-//! Called by [`super::ClusterClient::generate`] and by the stream of its frames. A request goes elsewhere at once when it
-//! was refused or could not be sent. A request that was lost mid-answer goes on elsewhere from its prompt and the tokens
-//! that reached this client: draws depend on seed and position alone, so the answer is the one that the lost worker would
-//! have given. Bounds: [`TRIES_MAX`] workers for each beginning, all tries together within [`starling_router::retries`], [`FRUITLESS_MAX`] losses without a new token between
-//! them, [`REACH_WAIT`] for a link to come back before it began and [`WAIT_MAX`] for a worker after, the call's own deadline over all.
+//! A rejected or undeliverable request is retried immediately on another worker, subject to the
+//! client's retry budget. If a worker fails mid-stream, another resumes from the prompt and the
+//! tokens received so far. Sampling depends only on the seed and position, so the output is
+//! unchanged.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_cluster::transport::stream::StreamError;
 use starling_ids::AttemptId;
 use starling_ids::Incarnation;
@@ -22,214 +21,211 @@ use tokio::time::Instant;
 use tokio::time::timeout;
 use tokio::time::timeout_at;
 
-use super::state::Inner;
-use crate::catalog::cache::REACH_WAIT;
-use super::error_classification::Tries;
-use super::error_classification::is_fault;
-use super::route_request::Hashing;
-use super::routing::Hold;
-use super::routing::Routed;
+use super::state::ClientState;
+use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
+use super::error_classification::AttemptHistory;
+use super::error_classification::is_worker_failure;
+use super::route_request::RouteRequestBuilder;
+use super::routing::ReservationGuard;
+use super::routing::WorkerAssignment;
 use super::routing::route;
-use super::attempt::Leg;
-use starling_protocol::constraints::REVISION;
-use starling_protocol::decision_trace::Slip;
+use super::attempt::Attempt;
+use starling_protocol::constraints::REVISION_LABEL;
+use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
-use starling_protocol::generate::Accepted;
+use starling_protocol::generate::AdmissionAck;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::generate::Moves;
-use starling_protocol::generate::SoFar;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::generate::MigrationSource;
+use starling_protocol::generate::PartialOutput;
+use starling_protocol::routing::RequestProgress;
 use starling_protocol::routing::RouteRequest;
 
-/// Workers tried for one beginning of a request.
-const TRIES_MAX: u32 = 3;
+/// Maximum number of workers tried per dispatch.
+const MAX_ATTEMPTS: u32 = 3;
 
-/// Refusals for want of room that a request waits out in a shard's queue.
-const CROWDED_MAX: u32 = 16;
+/// Overload rejections that return the request to the router queue without counting as an attempt.
+const MAX_REQUEUES: u32 = 16;
 
-/// Longest wait for a worker's yes or no. It answers between two engine steps; longer means that it is frozen.
-const ACCEPT_MAX: Duration = Duration::from_secs(10);
+/// Workers accept or reject between engine steps, so a longer delay indicates a hung worker.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Losses in a row without a new token: more, and it is the request that kills its workers.
-const FRUITLESS_MAX: u32 = 2;
+/// Limits consecutive failovers without a new token, in case the request itself crashes workers.
+const MAX_FAILOVERS_WITHOUT_PROGRESS: u32 = 2;
 
-/// How long an answer that has begun waits for some worker when there is none: an actor's restart takes seconds.
-const WAIT_MAX: Duration = Duration::from_secs(15);
-const WAIT_STEP: Duration = Duration::from_millis(100);
+/// How long a failover waits for a worker. Covers an actor restart, which takes seconds.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
+const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a request takes on the wire beside its prompt, about.
-const SENT_BYTES: usize = 512;
+/// Approximate encoded size of a request, excluding the prompt.
+const REQUEST_OVERHEAD_BYTES: usize = 512;
 
-/// See the module.
+/// The state needed to send a request and later resume it on another worker.
 #[derive(Debug)]
-pub(super) struct Journey {
-    pub(super) inner: Arc<Inner>,
-    pub(super) ask: RouteRequest,
-    hashing: Hashing,
+pub(super) struct RequestDispatcher {
+    pub(super) client: Arc<ClientState>,
+    pub(super) route_request: RouteRequest,
+    route_builder: RouteRequestBuilder,
     pub(super) spec: GenerateSpec,
     pub(super) context: Context,
     pub(super) deadline: Instant,
-    /// When it was asked.
-    pub(super) begun: Instant,
-    /// Workers lost so far.
-    pub(super) losses: u32,
-    /// Where decisions are written down, if anywhere.
-    pub(super) slip: Option<Slip>,
-    fruitless: u32,
-    /// It runs there, and looks for a place to go on.
-    moves: Option<Moves>,
+    pub(super) started_at: Instant,
+    pub(super) num_failovers: u32,
+    pub(super) trace: Option<DecisionTrace>,
+    failovers_without_progress: u32,
+    /// Set on a fork that looks for a migration target.
+    migrate_from: Option<MigrationSource>,
 }
 
-/// [`starling_protocol::generate::WorkerRequest`] without owning it.
+/// Borrowed form of [`starling_protocol::generate::WorkerRequest`], with the same encoding.
 #[derive(Serialize)]
-struct Sent<'a> {
+struct WorkerRequestRef<'a> {
     spec: &'a GenerateSpec,
     worker: &'a WorkerId,
     incarnation: Incarnation,
     source: Option<&'a KvSource>,
-    moves: Option<&'a Moves>,
-    may_move: bool,
+    migrate_from: Option<&'a MigrationSource>,
+    supports_migration: bool,
 }
 
-impl Journey {
+impl RequestDispatcher {
     pub(super) fn new(
-        inner: Arc<Inner>,
-        ask: RouteRequest,
-        hashing: Hashing,
+        client: Arc<ClientState>,
+        route_request: RouteRequest,
+        route_builder: RouteRequestBuilder,
         spec: GenerateSpec,
         context: Context,
         deadline: Instant,
     ) -> Self {
-        let (begun, losses, fruitless) = (Instant::now(), 0, 0);
-        Self { inner, ask, hashing, spec, context, deadline, begun, losses, slip: None, fruitless, moves: None }
+        let (started_at, num_failovers, failovers_without_progress) = (Instant::now(), 0, 0);
+        Self { client, route_request, route_builder, spec, context, deadline, started_at, num_failovers, trace: None, failovers_without_progress, migrate_from: None }
     }
 
-    /// A worker that takes the request, and its stream.
-    pub(super) async fn begin(&mut self) -> Result<(Opened, Routed), GenerateError> {
-        self.inner.failures.request();
-        let found = timeout_at(self.deadline, self.find_or_wait()).await;
-        let found = found.map_err(|_| GenerateError::Deadline)??;
+    /// Finds a worker that accepts the request before its deadline and returns the open stream.
+    pub(super) async fn dispatch(&mut self) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+        self.client.failures.record_request();
+        let dispatched = timeout_at(self.deadline, self.dispatch_or_wait()).await;
+        let dispatched = dispatched.map_err(|_| GenerateError::Deadline)??;
         // Failover and migration of an accepted request may queue.
-        self.ask.best_effort = false;
-        Ok(found)
+        self.route_request.best_effort = false;
+        Ok(dispatched)
     }
 
-    /// A model that has just lost all its links has them again within seconds: its requests wait for that instead of failing.
-    async fn find_or_wait(&mut self) -> Result<(Opened, Routed), GenerateError> {
-        let until = Instant::now() + REACH_WAIT;
+    /// Dispatches the request, waiting briefly for links to reconnect if all of the model's workers
+    /// are unreachable.
+    async fn dispatch_or_wait(&mut self) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+        let wait_deadline = Instant::now() + MODEL_WAIT_TIMEOUT;
         loop {
-            let found = self.find(Tries::default()).await;
-            let lost = matches!(found, Err(GenerateError::Unavailable(_)));
-            let view = self.inner.view.clone();
-            if !lost || !view.catalog().may_come(&self.spec.model) || Instant::now() >= until {
-                return found;
+            let dispatched = self.dispatch_with_retries(AttemptHistory::default()).await;
+            let is_unavailable = matches!(dispatched, Err(GenerateError::Unavailable(_)));
+            let catalog_cache = self.client.catalog_cache.clone();
+            if !is_unavailable || !catalog_cache.catalog().is_pending(&self.spec.model) || Instant::now() >= wait_deadline {
+                return dispatched;
             }
-            view.reach(&self.spec.model, until).await;
-            if !view.catalog().models.contains_key(&self.ask.model) || !self.inner.failures.retry() {
-                return found;
+            catalog_cache.wait_for_model(&self.spec.model, wait_deadline).await;
+            if !catalog_cache.catalog().models.contains_key(&self.route_request.model) || !self.client.failures.try_acquire_retry() {
+                return dispatched;
             }
         }
     }
 
-    /// Takes note of what an answer said, so that it can go on elsewhere.
-    pub(super) fn said(&mut self, frame: &GenerateFrame) {
-        if self.spec.so_far.is_empty() {
-            self.spec.so_far.resize_with(self.spec.choices as usize, SoFar::default);
+    /// Records received tokens so that another worker can resume from them.
+    pub(super) fn record_output(&mut self, frame: &GenerateFrame) {
+        if self.spec.partial_outputs.is_empty() {
+            self.spec.partial_outputs.resize_with(self.spec.choices as usize, PartialOutput::default);
         }
-        if let Some(so_far) = self.spec.so_far.get_mut(frame.choice as usize) {
-            so_far.tokens.extend(frame.tokens.iter().map(|token| token.id));
-            so_far.ended |= frame.finish.is_some();
-            self.fruitless = 0;
+        if let Some(output) = self.spec.partial_outputs.get_mut(frame.choice as usize) {
+            output.tokens.extend(frame.tokens.iter().map(|token| token.id));
+            output.finished |= frame.finish.is_some();
+            self.failovers_without_progress = 0;
         }
     }
 
-    /// Goes on elsewhere after `worker` was lost by `error`. `None` when this is no loss to go on from, or nobody can.
-    pub(super) async fn resume(&mut self, worker: &WorkerId, error: &StreamError) -> Option<(Opened, Routed)> {
-        if !goes_on(error) {
+    /// Resumes the request after `worker` failed. Returns `None` if the error is not retryable or
+    /// no worker accepts in time.
+    pub(super) async fn fail_over(&mut self, worker: &WorkerId, error: &StreamError) -> Option<(OpenedStream, WorkerAssignment)> {
+        if !can_fail_over(error) {
             return None;
         }
-        (self.fruitless, self.losses) = (self.fruitless + 1, self.losses + 1);
-        if self.fruitless > FRUITLESS_MAX {
-            count("gave_up");
+        (self.failovers_without_progress, self.num_failovers) = (self.failovers_without_progress + 1, self.num_failovers + 1);
+        if self.failovers_without_progress > MAX_FAILOVERS_WITHOUT_PROGRESS {
+            count_failover("gave_up");
             return None;
         }
-        tracing::info!(request = %self.ask.request, %worker, %error, "its worker was lost; the request goes on elsewhere");
-        self.ask.begun = true;
-        let until = self.deadline.min(Instant::now() + WAIT_MAX);
-        let outcome = timeout_at(until, async {
+        tracing::info!(request = %self.route_request.request, %worker, %error, "worker lost; failing over request");
+        self.route_request.is_resumed = true;
+        let wait_deadline = self.deadline.min(Instant::now() + FAILOVER_TIMEOUT);
+        let outcome = timeout_at(wait_deadline, async {
             loop {
-                let mut tries = Tries::default();
-                tries.failed.push(worker.clone());
-                match self.find(tries).await {
-                    Ok(found) => return Some(found),
+                let mut history = AttemptHistory::default();
+                history.failed.push(worker.clone());
+                match self.dispatch_with_retries(history).await {
+                    Ok(dispatched) => return Some(dispatched),
                     Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. }) => {
-                        tokio::time::sleep(WAIT_STEP).await;
+                        tokio::time::sleep(FAILOVER_RETRY_INTERVAL).await;
                     }
                     Err(_) => return None,
                 }
             }
         });
         let outcome = outcome.await.ok().flatten();
-        count(if outcome.is_some() { "resumed" } else { "failed" });
+        count_failover(if outcome.is_some() { "resumed" } else { "failed" });
         outcome
     }
 
-    /// The same request, to find the worker that takes it over from another one. Its attempts have numbers of their own.
-    pub(super) fn fork(&mut self, moves: Moves) -> Self {
+    /// Creates a dispatcher for the migration target and reserves a range of attempt IDs for it.
+    pub(super) fn fork_for_migration(&mut self, migrate_from: MigrationSource) -> Self {
         let fork = Self {
-            inner: self.inner.clone(),
-            ask: RouteRequest { begun: true, leaves: Some(moves.worker.clone()), ..self.ask.clone() },
+            client: self.client.clone(),
+            route_request: RouteRequest { is_resumed: true, migrate_from: Some(migrate_from.worker.clone()), ..self.route_request.clone() },
             spec: self.spec.clone(),
             context: self.context.clone(),
-            moves: Some(moves),
-            slip: self.slip.clone(),
+            migrate_from: Some(migrate_from),
+            trace: self.trace.clone(),
             ..*self
         };
-        self.context.attempt = AttemptId(self.context.attempt.0.saturating_add(TRIES_MAX + CROWDED_MAX));
+        self.context.attempt = AttemptId(self.context.attempt.0.saturating_add(MAX_ATTEMPTS + MAX_REQUEUES));
         fork
     }
 
-    /// A worker that is about to take the request over, when there is one.
-    pub(super) async fn follow(mut self) -> Option<Leg> {
-        match self.find(Tries::away_from(self.moves.as_ref().map(|moves| &moves.worker))).await {
-            Ok((opened, routed)) => Some(Leg::new(opened, routed, self.attempt())),
+    pub(super) async fn open_migration_target(mut self) -> Option<Attempt> {
+        match self.dispatch_with_retries(AttemptHistory::excluding(self.migrate_from.as_ref().map(|migrate_from| &migrate_from.worker))).await {
+            Ok((opened, routed)) => Some(Attempt::new(opened, routed, self.last_attempt_id())),
             Err(error) => {
-                tracing::debug!(request = %self.ask.request, %error, "nobody takes the request over");
+                tracing::debug!(request = %self.route_request.request, %error, "no migration target available");
                 None
             }
         }
     }
 
-    /// The number of the attempt that was made last.
-    pub(super) fn attempt(&self) -> AttemptId {
+    pub(super) fn last_attempt_id(&self) -> AttemptId {
         AttemptId(self.context.attempt.0.saturating_sub(1))
     }
 
-    /// Tokens that came of its answers which have not ended.
-    pub(super) fn answered(&self) -> usize {
-        self.spec.so_far.iter().filter(|so_far| !so_far.ended).map(|so_far| so_far.tokens.len()).sum()
+    /// Returns the number of tokens received for choices that have not finished.
+    pub(super) fn num_unfinished_output_tokens(&self) -> usize {
+        self.spec.partial_outputs.iter().filter(|output| !output.finished).map(|output| output.tokens.len()).sum()
     }
 
-    async fn find(&mut self, mut tries: Tries) -> Result<(Opened, Routed), GenerateError> {
-        let (mut attempt, mut crowded) = (0, 0);
-        self.hashing.go_on(&mut self.ask, &self.spec);
-        while attempt < TRIES_MAX {
-            if attempt > 0 && !self.inner.failures.retry() {
+    async fn dispatch_with_retries(&mut self, mut history: AttemptHistory) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
+        let (mut attempt, mut num_requeues) = (0, 0);
+        self.route_builder.update_for_resume(&mut self.route_request, &self.spec);
+        while attempt < MAX_ATTEMPTS {
+            if attempt > 0 && !self.client.failures.try_acquire_retry() {
                 metrics::counter!(Metric::GatewayRetriesDenied.name()).increment(1);
                 break;
             }
             self.context.time_left = self.deadline.saturating_duration_since(Instant::now());
-            self.ask.exclude.clone_from(&tries.exclude);
-            self.ask.failed.clone_from(&tries.failed);
-            let Some(routed) = route(&self.inner, &self.ask, &self.context, &mut tries).await else { break };
-            // A shard of an older release may name the worker that is to be left, when the request has waited there.
-            if self.moves.as_ref().is_some_and(|moves| moves.worker == routed.worker) {
+            self.route_request.exclude.clone_from(&history.exclude);
+            self.route_request.failed.clone_from(&history.failed);
+            let Some(routed) = route(&self.client, &self.route_request, &self.context, &mut history).await else { break };
+            // A shard running an older release may assign a queued migration to its own source.
+            if self.migrate_from.as_ref().is_some_and(|migrate_from| migrate_from.worker == routed.worker) {
                 break;
             }
-            if attempt + crowded > 0 {
+            if attempt + num_requeues > 0 {
                 metrics::counter!(Metric::GatewayRetries.name()).increment(1);
             }
             let opened = self.open(&routed).await;
@@ -237,86 +233,88 @@ impl Journey {
             match opened {
                 Ok(opened) => {
                     self.pin_revision(&routed.worker);
-                    if let (Some(slip), Some(receipt)) = (&self.slip, routed.receipt.clone()) {
-                        slip.push(receipt);
+                    if let (Some(trace), Some(record)) = (&self.trace, routed.record.clone()) {
+                        trace.push(record);
                     }
-                    // A worker of an older release does not say its number.
-                    if let Ok(accepted) = rmp_serde::from_slice::<Accepted>(&opened.reply)
-                        && accepted.number > 0
+                    // Workers running an older release send no admission sequence number.
+                    if let Ok(accepted) = rmp_serde::from_slice::<AdmissionAck>(&opened.reply)
+                        && accepted.admission_seq > 0
                     {
-                        routed.hold.note(RouteNote::Admitted(accepted.number));
+                        routed.reservation.report_progress(RequestProgress::Admitted(accepted.admission_seq));
                     }
                     return Ok((opened, routed));
                 }
                 Err(error) => {
-                    if is_fault(&error) && Instant::now() < self.deadline {
-                        self.fault_of(&routed.worker, routed.incarnation, Some(&routed.hold));
+                    if is_worker_failure(&error) && Instant::now() < self.deadline {
+                        self.record_worker_failure(&routed.worker, routed.incarnation, Some(&routed.reservation));
                     }
-                    // Nothing failed: the shard's book was behind, and now the request waits there for the next place.
-                    let room = matches!(&error, StreamError::Rejected(fault) if fault.kind == FaultKind::Overloaded);
-                    let waits = room && routed.hold.by_shard() && crowded < CROWDED_MAX;
-                    (attempt, crowded) = if waits { (attempt, crowded + 1) } else { (attempt + 1, crowded) };
-                    let Routed { worker, hold, .. } = routed;
-                    // The refusing worker's count goes back before the next one is tried.
-                    drop(hold);
-                    tracing::debug!(request = %self.ask.request, %worker, %error, "worker did not take the request");
-                    tries.note(&worker, error)?;
+                    // An overload rejection means the shard's load view was stale, so the request
+                    // queues again.
+                    let is_overloaded = matches!(&error, StreamError::Rejected(rpc_error) if rpc_error.kind == RpcErrorKind::Overloaded);
+                    let should_requeue = is_overloaded && routed.reservation.is_from_shard() && num_requeues < MAX_REQUEUES;
+                    (attempt, num_requeues) = if should_requeue { (attempt, num_requeues + 1) } else { (attempt + 1, num_requeues) };
+                    let WorkerAssignment { worker, reservation, .. } = routed;
+                    // Release the reservation before routing again.
+                    drop(reservation);
+                    tracing::debug!(request = %self.route_request.request, %worker, %error, "failed to dispatch request to worker");
+                    history.record_worker_error(&worker, error)?;
                 }
             }
         }
-        Err(tries.verdict())
+        Err(history.into_error())
     }
 
-    /// Restricts failover and migration to `worker`'s revision label, which a custom model's card may not cover.
+    /// Restricts failover and migration to `worker`'s revision label, which a custom model's card
+    /// may not cover.
     fn pin_revision(&mut self, worker: &WorkerId) {
-        let catalog = self.inner.view.catalog();
-        if let Some(model) = catalog.models.get(&self.ask.model)
-            && let Ok(index) = model.workers.binary_search_by(|known| known.id.cmp(worker))
+        let catalog = self.client.catalog_cache.catalog();
+        if let Some(model) = catalog.models.get(&self.route_request.model)
+            && let Ok(index) = model.workers.binary_search_by(|candidate| candidate.id.cmp(worker))
         {
-            self.ask.wishes.revision = model.workers[index].labels.get(REVISION).cloned();
+            self.route_request.constraints.revision = model.workers[index].labels.get(REVISION_LABEL).cloned();
         }
     }
 
-    /// A worker failed the request before its first token.
-    pub(super) fn fault_of(&self, worker: &WorkerId, incarnation: Incarnation, hold: Option<&Hold>) {
-        hold.iter().for_each(|hold| hold.note(RouteNote::Failed));
-        self.inner.failures.failed(worker, incarnation);
+    /// Reports a failure before the first token to the shard's and the client's circuit breakers.
+    pub(super) fn record_worker_failure(&self, worker: &WorkerId, incarnation: Incarnation, reservation: Option<&ReservationGuard>) {
+        reservation.iter().for_each(|reservation| reservation.report_progress(RequestProgress::Failed));
+        self.client.failures.record_failure(worker, incarnation);
     }
 
-    async fn open(&self, routed: &Routed) -> Result<Opened, StreamError> {
-        let sent = Sent {
+    async fn open(&self, routed: &WorkerAssignment) -> Result<OpenedStream, StreamError> {
+        let request = WorkerRequestRef {
             spec: &self.spec,
             worker: &routed.worker,
             incarnation: routed.incarnation,
-            source: routed.source.as_ref().filter(|_| self.moves.is_none()),
-            moves: self.moves.as_ref(),
-            may_move: true,
+            source: routed.source.as_ref().filter(|_| self.migrate_from.is_none()),
+            migrate_from: self.migrate_from.as_ref(),
+            supports_migration: true,
         };
-        // A token takes up to five bytes; a buffer that grows with them is copied again and again.
-        let mut body = Vec::with_capacity(SENT_BYTES + 5 * self.spec.prompt.len());
-        rmp_serde::encode::write(&mut body, &sent).map_err(|error| StreamError::Broken(error.to_string()))?;
+        // Preallocate for the worst case of five bytes per token.
+        let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + 5 * self.spec.prompt.len());
+        rmp_serde::encode::write(&mut body, &request).map_err(|error| StreamError::Broken(error.to_string()))?;
         let endpoint = endpoints::worker_generate(routed.worker.index);
-        let mesh = self.inner.view.mesh();
+        let mesh = self.client.catalog_cache.mesh();
         let (node, context) = (&routed.worker.node, self.context.clone());
         let opening = mesh.open(node, routed.incarnation, &endpoint, context, body.into());
-        timeout(ACCEPT_MAX, opening).await.map_err(|_| StreamError::Deadline)?
+        timeout(ACCEPT_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)?
     }
 }
 
-/// Whether the worker was lost, and not the request.
-fn goes_on(error: &StreamError) -> bool {
+/// Returns whether another worker could continue the request after `error`.
+fn can_fail_over(error: &StreamError) -> bool {
     match error {
         StreamError::Broken(_) | StreamError::Inactive(_) | StreamError::Connect { .. } => true,
-        StreamError::Failed(fault) => {
-            // A server behind a worker may find that it has no room only after the worker took the request.
-            let worker =
-                matches!(fault.kind, FaultKind::Unavailable | FaultKind::Draining | FaultKind::StaleIncarnation);
-            worker || fault.kind == FaultKind::Overloaded
+        StreamError::Failed(rpc_error) => {
+            // A remote engine may report overload only after its worker accepted the request.
+            let is_worker_unavailable =
+                matches!(rpc_error.kind, RpcErrorKind::Unavailable | RpcErrorKind::Draining | RpcErrorKind::StaleIncarnation);
+            is_worker_unavailable || rpc_error.kind == RpcErrorKind::Overloaded
         }
         _ => false,
     }
 }
 
-fn count(outcome: &'static str) {
-    metrics::counter!(Metric::GatewayResumed.name(), "outcome" => outcome).increment(1);
+fn count_failover(outcome: &'static str) {
+    metrics::counter!(Metric::GatewayFailovers.name(), "outcome" => outcome).increment(1);
 }

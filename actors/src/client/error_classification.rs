@@ -1,44 +1,41 @@
-//! What a failed try means: try elsewhere, or give the client its answer. Pure.
-//!
-//! Called by the generate loop and by the stream. This is the one table from stream errors to [`GenerateError`].
+//! Classifies stream errors as retryable or terminal and maps them to [`GenerateError`].
 
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
 
 use starling_protocol::generate::GenerateError;
-use starling_protocol::routing::TENANT;
+use starling_protocol::routing::TENANT_PARAM;
 
-/// Retry time told when nobody named one, milliseconds.
-const RETRY_AFTER_MS: u64 = 1_000;
+const DEFAULT_RETRY_AFTER_MS: u64 = 1_000;
 
-/// What happened to the tries so far.
+/// The failed attempts of one dispatch.
 #[derive(Debug, Default)]
-pub(super) struct Tries {
-    /// Workers not to be asked again.
+pub(super) struct AttemptHistory {
+    /// Workers to exclude from further attempts.
     pub(super) exclude: Vec<WorkerId>,
-    /// Those of them that failed.
+    /// Workers that failed, as opposed to rejecting the request.
     pub(super) failed: Vec<WorkerId>,
     retry_after_ms: Option<u64>,
     reason: Option<String>,
-    /// What the shard said last, when nothing else may be tried.
-    last_word: Option<GenerateError>,
+    /// A router rejection that takes precedence over earlier errors.
+    terminal_error: Option<GenerateError>,
 }
 
-impl Tries {
-    /// Of a request that runs at a worker and looks for another one. A shard of an older release knows it by this alone.
-    pub(super) fn away_from(worker: Option<&WorkerId>) -> Self {
+impl AttemptHistory {
+    /// Starts with the migration source excluded, since older shards honor only the exclusion list.
+    pub(super) fn excluding(worker: Option<&WorkerId>) -> Self {
         Self { exclude: worker.into_iter().cloned().collect(), ..Self::default() }
     }
 
-    /// Notes that a worker could not take the request. An error is final: no other worker would do better.
-    pub(super) fn note(&mut self, worker: &WorkerId, error: StreamError) -> Result<(), GenerateError> {
+    /// Records a failed attempt. Returns an error if retrying on another worker cannot help.
+    pub(super) fn record_worker_error(&mut self, worker: &WorkerId, error: StreamError) -> Result<(), GenerateError> {
         let reason = format!("{worker}: {error}");
         match error {
-            StreamError::Rejected(fault) => self.refused(worker, fault)?,
+            StreamError::Rejected(rpc_error) => self.record_worker_rejection(worker, rpc_error)?,
             StreamError::TooLarge { len, limit } => {
-                let message = format!("the request has {len} bytes, at most {limit} are possible");
+                let message = format!("the request has {len} bytes; the limit is {limit}");
                 return Err(GenerateError::Invalid { message, param: None });
             }
             _ => self.failed.push(worker.clone()),
@@ -48,25 +45,25 @@ impl Tries {
         Ok(())
     }
 
-    /// Notes that the shard found nobody.
-    pub(super) fn note_shard(&mut self, fault: Fault) {
-        let retry_after_ms = fault.retry_after_ms.unwrap_or(RETRY_AFTER_MS);
-        self.last_word = match fault.kind {
-            FaultKind::DeadlineExceeded => Some(GenerateError::Deadline),
-            FaultKind::Overloaded if fault.param.as_deref() == Some(TENANT) => {
-                Some(GenerateError::TenantLimit { reason: fault.message.clone(), retry_after_ms })
+    pub(super) fn record_router_rejection(&mut self, rpc_error: RpcError) {
+        let retry_after_ms = rpc_error.retry_after_ms.unwrap_or(DEFAULT_RETRY_AFTER_MS);
+        self.terminal_error = match rpc_error.kind {
+            RpcErrorKind::DeadlineExceeded => Some(GenerateError::Deadline),
+            RpcErrorKind::Overloaded if rpc_error.param.as_deref() == Some(TENANT_PARAM) => {
+                Some(GenerateError::TenantLimit { reason: rpc_error.message.clone(), retry_after_ms })
             }
             _ => None,
         };
-        if fault.kind == FaultKind::Overloaded && self.exclude.is_empty() {
-            self.retry_after_ms = Some(fault.retry_after_ms.unwrap_or(RETRY_AFTER_MS));
+        if rpc_error.kind == RpcErrorKind::Overloaded && self.exclude.is_empty() {
+            self.retry_after_ms = Some(rpc_error.retry_after_ms.unwrap_or(DEFAULT_RETRY_AFTER_MS));
         }
-        self.reason.get_or_insert(fault.message);
+        self.reason.get_or_insert(rpc_error.message);
     }
 
-    /// What the client is told when no try is left. One refusal for want of room is enough to say "try later".
-    pub(super) fn verdict(self) -> GenerateError {
-        if let Some(error) = self.last_word {
+    /// Returns the error to report after the last attempt. Overload takes precedence over
+    /// unavailability.
+    pub(super) fn into_error(self) -> GenerateError {
+        if let Some(error) = self.terminal_error {
             return error;
         }
         match (self.retry_after_ms, self.reason) {
@@ -76,41 +73,42 @@ impl Tries {
         }
     }
 
-    fn refused(&mut self, worker: &WorkerId, fault: Fault) -> Result<(), GenerateError> {
-        match fault.kind {
-            FaultKind::Invalid => {
-                return Err(GenerateError::Invalid { message: fault.message, param: fault.param });
+    fn record_worker_rejection(&mut self, worker: &WorkerId, rpc_error: RpcError) -> Result<(), GenerateError> {
+        match rpc_error.kind {
+            RpcErrorKind::Invalid => {
+                return Err(GenerateError::Invalid { message: rpc_error.message, param: rpc_error.param });
             }
-            FaultKind::DeadlineExceeded => return Err(GenerateError::Deadline),
-            FaultKind::Overloaded => {
-                let ms = fault.retry_after_ms.unwrap_or(RETRY_AFTER_MS);
-                self.retry_after_ms = Some(self.retry_after_ms.map_or(ms, |known| known.min(ms)));
+            RpcErrorKind::DeadlineExceeded => return Err(GenerateError::Deadline),
+            RpcErrorKind::Overloaded => {
+                let ms = rpc_error.retry_after_ms.unwrap_or(DEFAULT_RETRY_AFTER_MS);
+                self.retry_after_ms = Some(self.retry_after_ms.map_or(ms, |previous| previous.min(ms)));
             }
-            FaultKind::Draining | FaultKind::StaleIncarnation => {}
-            // Not found: the directory here is behind, and nobody should be sent there now.
-            FaultKind::NotFound | FaultKind::Unavailable | FaultKind::Internal => self.failed.push(worker.clone()),
+            RpcErrorKind::Draining | RpcErrorKind::StaleIncarnation => {}
+            // `NotFound` means the directory is stale, so other requests should avoid the worker
+            // too.
+            RpcErrorKind::NotFound | RpcErrorKind::Unavailable | RpcErrorKind::Internal => self.failed.push(worker.clone()),
         }
         Ok(())
     }
 }
 
-/// Whether a failed try is the worker's fault: no link, silence, a break, an inner error. What the directory should have known,
-/// want of room, a drain and whatever the request itself is to blame for are not.
-pub(super) fn is_fault(error: &StreamError) -> bool {
-    let broken = |kind: FaultKind| matches!(kind, FaultKind::Internal | FaultKind::Unavailable);
+/// Returns whether `error` counts toward the worker's circuit breaker. Stale discovery, overload,
+/// draining and client errors do not.
+pub(super) fn is_worker_failure(error: &StreamError) -> bool {
+    let is_server_error = |kind: RpcErrorKind| matches!(kind, RpcErrorKind::Internal | RpcErrorKind::Unavailable);
     match error {
         StreamError::Connect { .. } | StreamError::Broken(_) | StreamError::Inactive(_) | StreamError::Deadline => true,
-        StreamError::Rejected(fault) | StreamError::Failed(fault) => broken(fault.kind),
+        StreamError::Rejected(rpc_error) | StreamError::Failed(rpc_error) => is_server_error(rpc_error.kind),
         StreamError::UnknownNode(_) | StreamError::Down { .. } | StreamError::Stale { .. } => false,
         StreamError::Cancelled | StreamError::TooLarge { .. } => false,
     }
 }
 
-/// What a client is told when an accepted stream fails.
-pub(super) fn lost(worker: &WorkerId, error: StreamError) -> GenerateError {
+/// Converts the failure of an accepted stream to a client-facing error.
+pub(super) fn to_generate_error(worker: &WorkerId, error: StreamError) -> GenerateError {
     match error {
         StreamError::Deadline => GenerateError::Deadline,
-        StreamError::Failed(fault) if fault.kind == FaultKind::DeadlineExceeded => GenerateError::Deadline,
+        StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::DeadlineExceeded => GenerateError::Deadline,
         other => GenerateError::WorkerLost { worker: worker.clone(), reason: other.to_string() },
     }
 }
@@ -125,72 +123,72 @@ mod tests {
         WorkerId { node: NodeId::new("n").expect("name"), index: 0 }
     }
 
-    fn rejected(kind: FaultKind) -> StreamError {
-        StreamError::Rejected(Fault::new(kind, "no"))
+    fn rejected(kind: RpcErrorKind) -> StreamError {
+        StreamError::Rejected(RpcError::new(kind, "no"))
     }
 
     #[test]
-    fn a_client_fault_is_final_and_never_tried_elsewhere() {
-        let mut tries = Tries::default();
-        let fault = Fault { param: Some("prompt".to_owned()), ..Fault::new(FaultKind::Invalid, "bad") };
-        let error = tries.note(&worker(), StreamError::Rejected(fault)).expect_err("final");
+    fn client_errors_are_not_retried() {
+        let mut history = AttemptHistory::default();
+        let rpc_error = RpcError { param: Some("prompt".to_owned()), ..RpcError::new(RpcErrorKind::Invalid, "bad") };
+        let error = history.record_worker_error(&worker(), StreamError::Rejected(rpc_error)).expect_err("final");
         assert_eq!(error, GenerateError::Invalid { message: "bad".to_owned(), param: Some("prompt".to_owned()) });
-        assert!(tries.exclude.is_empty() && tries.failed.is_empty());
-        assert_eq!(tries.note(&worker(), rejected(FaultKind::DeadlineExceeded)), Err(GenerateError::Deadline));
+        assert!(history.exclude.is_empty() && history.failed.is_empty());
+        assert_eq!(history.record_worker_error(&worker(), rejected(RpcErrorKind::DeadlineExceeded)), Err(GenerateError::Deadline));
     }
 
     #[test]
-    fn a_refusal_is_not_a_failure() {
+    fn rejections_are_distinguished_from_failures() {
         for (kind, failed) in [
-            (FaultKind::Overloaded, false),
-            (FaultKind::Draining, false),
-            (FaultKind::StaleIncarnation, false),
-            (FaultKind::NotFound, true),
-            (FaultKind::Unavailable, true),
-            (FaultKind::Internal, true),
+            (RpcErrorKind::Overloaded, false),
+            (RpcErrorKind::Draining, false),
+            (RpcErrorKind::StaleIncarnation, false),
+            (RpcErrorKind::NotFound, true),
+            (RpcErrorKind::Unavailable, true),
+            (RpcErrorKind::Internal, true),
         ] {
-            let mut tries = Tries::default();
-            tries.note(&worker(), rejected(kind)).expect("elsewhere");
-            assert_eq!((tries.exclude.len(), tries.failed.len()), (1, usize::from(failed)), "{kind:?}");
+            let mut history = AttemptHistory::default();
+            history.record_worker_error(&worker(), rejected(kind)).expect("retryable");
+            assert_eq!((history.exclude.len(), history.failed.len()), (1, usize::from(failed)), "{kind:?}");
         }
     }
 
     #[test]
-    fn client_faults_and_want_of_room_never_count_against_a_worker() {
-        for kind in [FaultKind::Invalid, FaultKind::Overloaded, FaultKind::Draining, FaultKind::StaleIncarnation] {
-            assert!(!is_fault(&rejected(kind)), "{kind:?}");
+    fn client_errors_and_overload_are_not_worker_failures() {
+        for kind in [RpcErrorKind::Invalid, RpcErrorKind::Overloaded, RpcErrorKind::Draining, RpcErrorKind::StaleIncarnation] {
+            assert!(!is_worker_failure(&rejected(kind)), "{kind:?}");
         }
-        assert!(!is_fault(&StreamError::Cancelled) && !is_fault(&rejected(FaultKind::DeadlineExceeded)));
+        assert!(!is_worker_failure(&StreamError::Cancelled) && !is_worker_failure(&rejected(RpcErrorKind::DeadlineExceeded)));
         let node = NodeId::new("n").expect("name");
         assert!(
-            is_fault(&StreamError::Connect { node, reason: String::new() }) && is_fault(&rejected(FaultKind::Internal))
+            is_worker_failure(&StreamError::Connect { node, reason: String::new() }) && is_worker_failure(&rejected(RpcErrorKind::Internal))
         );
-        assert!(is_fault(&StreamError::Broken(String::new())) && is_fault(&StreamError::Inactive(1)));
+        assert!(is_worker_failure(&StreamError::Broken(String::new())) && is_worker_failure(&StreamError::Inactive(1)));
     }
 
     #[test]
-    fn the_tenants_own_limit_is_not_the_clusters() {
-        let mut tries = Tries::default();
-        let fault = Fault { param: Some(TENANT.to_owned()), ..Fault::new(FaultKind::Overloaded, "yours") };
-        tries.note_shard(fault.retry_after_ms(3_000));
-        let reason = "yours".to_owned();
-        assert_eq!(tries.verdict(), GenerateError::TenantLimit { reason, retry_after_ms: 3_000 });
-        let mut tries = Tries::default();
-        tries.note_shard(Fault::new(FaultKind::DeadlineExceeded, "late"));
-        assert_eq!(tries.verdict(), GenerateError::Deadline);
+    fn tenant_limit_and_deadline_rejections_are_preserved() {
+        let mut history = AttemptHistory::default();
+        let rpc_error = RpcError { param: Some(TENANT_PARAM.to_owned()), ..RpcError::new(RpcErrorKind::Overloaded, "tenant limit") };
+        history.record_router_rejection(rpc_error.retry_after_ms(3_000));
+        let reason = "tenant limit".to_owned();
+        assert_eq!(history.into_error(), GenerateError::TenantLimit { reason, retry_after_ms: 3_000 });
+        let mut history = AttemptHistory::default();
+        history.record_router_rejection(RpcError::new(RpcErrorKind::DeadlineExceeded, "late"));
+        assert_eq!(history.into_error(), GenerateError::Deadline);
     }
 
     #[test]
-    fn overload_says_when_to_try_again_and_silence_says_who_failed() {
-        let mut tries = Tries::default();
-        tries
-            .note(&worker(), StreamError::Rejected(Fault::new(FaultKind::Overloaded, "").retry_after_ms(700)))
+    fn final_error_reports_retry_delay_or_failed_worker() {
+        let mut history = AttemptHistory::default();
+        history
+            .record_worker_error(&worker(), StreamError::Rejected(RpcError::new(RpcErrorKind::Overloaded, "").retry_after_ms(700)))
             .unwrap();
-        tries.note(&worker(), StreamError::Broken("gone".to_owned())).expect("elsewhere");
-        assert_eq!(tries.verdict(), GenerateError::Overloaded { retry_after_ms: 700 });
-        let mut tries = Tries::default();
-        tries.note(&worker(), StreamError::Broken("gone".to_owned())).expect("elsewhere");
-        tries.note_shard(Fault::new(FaultKind::Overloaded, "every worker refused"));
-        assert_eq!(tries.verdict(), GenerateError::Unavailable("n/0: stream broken: gone".to_owned()));
+        history.record_worker_error(&worker(), StreamError::Broken("gone".to_owned())).expect("retryable");
+        assert_eq!(history.into_error(), GenerateError::Overloaded { retry_after_ms: 700 });
+        let mut history = AttemptHistory::default();
+        history.record_worker_error(&worker(), StreamError::Broken("gone".to_owned())).expect("retryable");
+        history.record_router_rejection(RpcError::new(RpcErrorKind::Overloaded, "every worker rejected the request"));
+        assert_eq!(history.into_error(), GenerateError::Unavailable("n/0: stream broken: gone".to_owned()));
     }
 }

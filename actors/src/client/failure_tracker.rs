@@ -1,7 +1,6 @@
-//! What this client has seen fail: which workers to leave alone without a shard's word, and how many second tries are left.
+//! The client's retry budget and per-worker circuit breakers.
 //!
-//! Called by the generate loop. Shards keep breakers for all their clients; these here count while no shard answers. Bounds: one entry per
-//! worker that failed and has not worked since, [`KEPT_MAX`] of them.
+//! Router shards keep their own breakers. The client's breakers apply only to fallback routing.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -13,74 +12,73 @@ use std::time::Instant;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
-use starling_router::workers::circuit_breaker::Breaker;
+use starling_router::workers::circuit_breaker::CircuitBreaker;
 use starling_balance::RetryBudget;
 use starling_balance::RetryBudgetConfig;
 
-/// Workers remembered; more, and it begins anew.
-const KEPT_MAX: usize = 1_024;
+/// All breakers are reset when this many workers are tracked.
+const MAX_TRACKED_WORKERS: usize = 1_024;
 
 #[derive(Debug)]
-struct Seen {
-    breakers: HashMap<(WorkerId, Incarnation), Breaker>,
-    retries: RetryBudget,
+struct TrackerState {
+    breakers: HashMap<(WorkerId, Incarnation), CircuitBreaker>,
+    retry_budget: RetryBudget,
 }
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Failures {
-    began: Instant,
-    seen: Mutex<Seen>,
+pub(super) struct FailureTracker {
+    created_at: Instant,
+    state: Mutex<TrackerState>,
 }
 
-impl Default for Failures {
+impl Default for FailureTracker {
     fn default() -> Self {
-        let seen = Seen { breakers: HashMap::new(), retries: RetryBudget::new(RetryBudgetConfig::INFERENCE) };
-        Self { began: Instant::now(), seen: Mutex::new(seen) }
+        let state = TrackerState { breakers: HashMap::new(), retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE) };
+        Self { created_at: Instant::now(), state: Mutex::new(state) }
     }
 }
 
-impl Failures {
-    /// Whether a worker may be asked, as far as this client has seen.
+impl FailureTracker {
+    /// Returns whether the worker's circuit breaker admits a request.
     pub(super) fn allows(&self, worker: &WorkerId, incarnation: Incarnation) -> bool {
         let now = self.now();
-        let seen = self.lock();
-        seen.breakers.get(&(worker.clone(), incarnation)).is_none_or(|breaker| breaker.allows(now))
+        let state = self.lock();
+        state.breakers.get(&(worker.clone(), incarnation)).is_none_or(|breaker| breaker.allows(now))
     }
 
-    /// A worker failed a request before its first token.
-    pub(super) fn failed(&self, worker: &WorkerId, incarnation: Incarnation) {
+    /// Records a failure before the first token.
+    pub(super) fn record_failure(&self, worker: &WorkerId, incarnation: Incarnation) {
         let now = self.now();
-        let mut seen = self.lock();
-        if seen.breakers.len() >= KEPT_MAX {
-            seen.breakers.clear();
+        let mut state = self.lock();
+        if state.breakers.len() >= MAX_TRACKED_WORKERS {
+            state.breakers.clear();
         }
-        seen.breakers.entry((worker.clone(), incarnation)).or_default().failed(now);
+        state.breakers.entry((worker.clone(), incarnation)).or_default().record_failure(now);
     }
 
-    /// A worker gave a first token.
-    pub(super) fn worked(&self, worker: &WorkerId, incarnation: Incarnation) {
+    /// Resets the worker's breaker after it produced a first token.
+    pub(super) fn record_success(&self, worker: &WorkerId, incarnation: Incarnation) {
         self.lock().breakers.remove(&(worker.clone(), incarnation));
     }
 
-    /// A request begins.
-    pub(super) fn request(&self) {
+    /// Credits the retry budget for a new request.
+    pub(super) fn record_request(&self) {
         let now = self.now();
-        self.lock().retries.deposit(now);
+        self.lock().retry_budget.deposit(now);
     }
 
-    /// Takes one more try for a request; false when there have been too many.
-    pub(super) fn retry(&self) -> bool {
+    /// Withdraws one retry from the budget. Returns `false` if it is exhausted.
+    pub(super) fn try_acquire_retry(&self) -> bool {
         let now = self.now();
-        self.lock().retries.try_withdraw(now)
+        self.lock().retry_budget.try_withdraw(now)
     }
 
     fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.created_at.elapsed()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, TrackerState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -89,15 +87,15 @@ mod tests {
     use starling_ids::NodeId;
 
     use super::*;
-    use starling_router::workers::circuit_breaker::FAULTS;
+    use starling_router::workers::circuit_breaker::FAILURE_THRESHOLD;
 
     #[test]
-    fn a_new_life_is_not_held_to_the_faults_of_the_last() {
-        let failures = Failures::default();
+    fn new_incarnation_starts_with_a_closed_breaker() {
+        let tracker = FailureTracker::default();
         let worker = WorkerId { node: NodeId::new("n").expect("name"), index: 0 };
-        (0..FAULTS).for_each(|_| failures.failed(&worker, Incarnation(1)));
-        assert!(!failures.allows(&worker, Incarnation(1)) && failures.allows(&worker, Incarnation(2)));
-        failures.worked(&worker, Incarnation(1));
-        assert!(failures.allows(&worker, Incarnation(1)) && failures.lock().breakers.is_empty());
+        (0..FAILURE_THRESHOLD).for_each(|_| tracker.record_failure(&worker, Incarnation(1)));
+        assert!(!tracker.allows(&worker, Incarnation(1)) && tracker.allows(&worker, Incarnation(2)));
+        tracker.record_success(&worker, Incarnation(1));
+        assert!(tracker.allows(&worker, Incarnation(1)) && tracker.lock().breakers.is_empty());
     }
 }

@@ -1,6 +1,4 @@
-//! One request from its call to its stream: what is asked of the router and of the worker.
-//!
-//! Called by [`super::ClusterClient::generate`]. The way from there is [`super::dispatcher`].
+//! Starts a request: selects a model version, charges the rate limit and dispatches it to a worker.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,68 +9,70 @@ use tokio::time::Instant;
 use tokio::time::timeout_at;
 use twox_hash::XxHash3_64;
 
-use super::request::Call;
+use super::request::GenerateCall;
 use super::response_stream::GenerateStream;
-use super::state::Inner;
-use crate::catalog::cache::REACH_WAIT;
+use super::state::ClientState;
+use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::ChargeRequest;
-use super::dispatcher::Journey;
-use super::route_request::Hashing;
-use starling_protocol::constraints::Wishes;
+use super::dispatcher::RequestDispatcher;
+use super::route_request::RouteRequestBuilder;
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::NO_DEADLINE;
 use starling_protocol::model::ServedModel;
 use starling_protocol::version_selection;
 
-pub(super) async fn generate(inner: &Arc<Inner>, mut call: Call) -> Result<GenerateStream, GenerateError> {
+pub(super) async fn generate(client: &Arc<ClientState>, mut call: GenerateCall) -> Result<GenerateStream, GenerateError> {
     let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
-    inner.view.reach(&call.spec.model, deadline.min(Instant::now() + REACH_WAIT)).await;
-    let ServedModel { card, version, .. } = select_version(inner, &call)?;
+    client.catalog_cache.wait_for_model(&call.spec.model, deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT)).await;
+    let ServedModel { card, version, .. } = select_version(client, &call)?;
     call.spec.version = Some(version);
     let request = ChargeRequest {
         tenant: &call.tenant,
-        per_minute: call.budget,
+        per_minute: call.tokens_per_minute,
         spec: &call.spec,
         part: &call.part,
         context_length: card.context_length,
     };
-    let paid = timeout_at(deadline, inner.budgets.pay(request)).await;
-    let charge = paid.map_err(|_| GenerateError::Deadline)??;
-    let hashing = Hashing::of(&call.spec, &card);
-    let ask = hashing.question(&call);
-    // Workers identify migrations and KV transfers by this id, so each call of a batch needs its own.
+    let charged = timeout_at(deadline, client.rate_limiter.admit(request)).await;
+    let charge = charged.map_err(|_| GenerateError::Deadline)??;
+    let route_builder = RouteRequestBuilder::new(&call.spec, &card);
+    let route_request = route_builder.build(&call);
+    // Workers identify migrations and KV transfers by this id, so each call of a batch needs its
+    // own.
     let id = RequestId(call.request.0 ^ (u128::from(call.part.index) << 96));
     let mut context = Context::new(id, call.time_left);
     context.trace_parent = call.trace_parent;
     context.baggage = call.baggage;
     context.tenant = call.tenant;
     context.priority = call.priority;
-    let mut journey = Journey::new(inner.clone(), ask, hashing, call.spec, context, deadline);
-    journey.slip = call.slip;
-    let (opened, routed) = journey.begin().await?;
-    Ok(GenerateStream::new(opened, routed, journey).metered(charge))
+    let mut dispatcher = RequestDispatcher::new(client.clone(), route_request, route_builder, call.spec, context, deadline);
+    dispatcher.trace = call.trace;
+    let (opened, routed) = dispatcher.dispatch().await?;
+    Ok(GenerateStream::new(opened, routed, dispatcher).metered(charge))
 }
 
-/// Selects the model version for a call: the one it names, or else one whose context fits the prompt.
-fn select_version(inner: &Inner, call: &Call) -> Result<ServedModel, GenerateError> {
+/// Selects the model version for a call: the one it names, or else one whose context fits the
+/// prompt.
+fn select_version(client: &ClientState, call: &GenerateCall) -> Result<ServedModel, GenerateError> {
     let spec = &call.spec;
     let name = &spec.model;
-    let catalog = inner.view.catalog();
-    let constraints = Wishes { adapter: spec.adapter.clone(), ..call.wishes.clone() };
+    let catalog = client.catalog_cache.catalog();
+    let constraints = RoutingConstraints { adapter: spec.adapter.clone(), ..call.constraints.clone() };
     let mut candidates = catalog.eligible_versions(name, &constraints);
     candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
     let Some(context) = candidates.iter().map(|served| served.card.context_length as usize).max() else {
-        return Err(if inner.view.is_known_model(name) {
-            GenerateError::Unavailable(format!("the workers of `{name}` are starting or leaving"))
+        return Err(if client.catalog_cache.is_known_model(name) {
+            GenerateError::Unavailable(format!("the workers for `{name}` are starting or shutting down"))
         } else {
             GenerateError::UnknownModel(name.clone())
         });
     };
     if let Some(adapter) = &spec.adapter {
-        let known: BTreeSet<&str> = catalog.versions(name).flat_map(|(_, model)| model.adapters()).collect();
-        if !known.contains(adapter.as_str()) {
-            let known = known.into_iter().map(str::to_owned).collect();
-            return Err(GenerateError::UnknownAdapter { model: name.clone(), adapter: adapter.clone(), known });
+        let available: BTreeSet<&str> = catalog.versions(name).flat_map(|(_, model)| model.adapters()).collect();
+        if !available.contains(adapter.as_str()) {
+            let available = available.into_iter().map(str::to_owned).collect();
+            return Err(GenerateError::UnknownAdapter { model: name.clone(), adapter: adapter.clone(), available });
         }
     }
     let key = call.session.as_ref().map_or(call.request.0 as u64, |session| XxHash3_64::oneshot(session.as_bytes()));

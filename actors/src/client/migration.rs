@@ -1,8 +1,7 @@
-//! A running request that goes on at another worker before its own one has ended it.
+//! The client side of live request migration.
 //!
-//! Called by the stream of its frames when the worker asks its client to leave. The next worker is found and opened while
-//! the answer goes on; it takes the request over from the worker, which then says that nothing more comes from there.
-//! Never: drops the old stream before that word. Bounds: one at a time, [`LOOK_MAX`] for finding a place.
+//! The client opens a stream to a target while the source keeps generating. The source stream stays
+//! open until it reports the cutover. A request has at most one migration in progress.
 
 use std::time::Duration;
 
@@ -13,106 +12,104 @@ use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use super::dispatcher::Journey;
-use super::attempt::Leg;
-use starling_protocol::generate::Moves;
-use starling_protocol::generate::Said;
-use starling_protocol::generate::WayNote;
+use super::dispatcher::RequestDispatcher;
+use super::attempt::Attempt;
+use starling_protocol::generate::MigrationSource;
+use starling_protocol::generate::WorkerMessage;
+use starling_protocol::generate::MigrationEvent;
 
-/// Longest wait for another worker that takes it.
-const LOOK_MAX: Duration = Duration::from_secs(30);
+const TARGET_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The next worker of a request, as far as it is found.
 #[derive(Default)]
-pub(super) enum Next {
-    /// None is looked for.
+pub(super) enum MigrationState {
+    /// No migration is in progress.
     #[default]
-    Nobody,
-    /// It is being found and asked.
-    Sought(BoxFuture<'static, Option<Leg>>),
-    /// It has been asked, and says nothing before it has taken over.
-    Found(Box<Leg>),
-    /// It has taken over, and this was its first word.
-    Speaks(Box<Leg>, Bytes),
+    Idle,
+    /// The request is being routed and sent to a target.
+    Searching(BoxFuture<'static, Option<Attempt>>),
+    /// The target accepted the request and sends no output before the cutover.
+    AwaitingCutover(Box<Attempt>),
+    /// The target resumed the request. Holds the target's first message.
+    Resumed(Box<Attempt>, Bytes),
 }
 
-impl Next {
-    /// Begins to look, unless it is being looked for already.
-    pub(super) fn seek(&mut self, journey: &mut Journey, leg: &Leg) {
-        if !matches!(self, Self::Nobody) {
+impl MigrationState {
+    /// Starts searching for a target unless a migration is already in progress.
+    pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher, attempt: &Attempt) {
+        if !matches!(self, Self::Idle) {
             return;
         }
-        let from = Moves { worker: leg.worker.clone(), incarnation: leg.incarnation, attempt: leg.attempt };
-        let fork = journey.fork(from);
-        *self = Self::Sought(Box::pin(async move { timeout(LOOK_MAX, fork.follow()).await.ok().flatten() }));
+        let source = MigrationSource { worker: attempt.worker.clone(), incarnation: attempt.incarnation, attempt: attempt.id };
+        let fork = dispatcher.fork_for_migration(source);
+        *self = Self::Searching(Box::pin(async move { timeout(TARGET_SEARCH_TIMEOUT, fork.open_migration_target()).await.ok().flatten() }));
     }
 
-    /// Waits for its next change; for ever when there is none. Cancelling the wait loses nothing.
-    pub(super) async fn turn(&mut self) {
+    /// Drives the migration by one step, or stays pending if there is nothing to do. Cancel safe.
+    pub(super) async fn advance(&mut self) {
         match self {
-            Self::Nobody | Self::Speaks(..) => std::future::pending().await,
-            Self::Sought(search) => {
-                let found = search.await;
-                if found.is_none() {
-                    count("no_target");
+            Self::Idle | Self::Resumed(..) => std::future::pending().await,
+            Self::Searching(search) => {
+                let target = search.await;
+                if target.is_none() {
+                    count_migration("no_target");
                 }
-                *self = found.map_or(Self::Nobody, |leg| Self::Found(Box::new(leg)));
+                *self = target.map_or(Self::Idle, |attempt| Self::AwaitingCutover(Box::new(attempt)));
             }
-            Self::Found(leg) => match leg.rx.recv().await {
+            Self::AwaitingCutover(attempt) => match attempt.rx.recv().await {
                 Some(Ok(bytes)) if bytes.is_empty() => {}
-                // It drains, too, and says so again when it has the request.
-                Some(Ok(bytes)) if matches!(Said::read(&bytes), Ok(Said::Way(WayNote::Leave))) => {}
+                // The target is draining too. It repeats the event after the cutover.
+                Some(Ok(bytes)) if matches!(WorkerMessage::decode(&bytes), Ok(WorkerMessage::Migration(MigrationEvent::Requested))) => {}
                 Some(Ok(bytes)) => {
-                    if let Self::Found(leg) = std::mem::take(self) {
-                        *self = Self::Speaks(leg, bytes);
+                    if let Self::AwaitingCutover(attempt) = std::mem::take(self) {
+                        *self = Self::Resumed(attempt, bytes);
                     }
                 }
-                refused => {
-                    refuse(&leg.worker, refused.and_then(Result::err).as_ref());
-                    *self = Self::Nobody;
+                closed => {
+                    record_rejection(&attempt.worker, closed.and_then(Result::err).as_ref());
+                    *self = Self::Idle;
                 }
             },
         }
     }
 
-    /// The old worker has ended it: waits for the next one's first word. `None` when it was lost.
-    pub(super) async fn arrive(&mut self) -> Option<(Leg, Bytes)> {
+    /// Waits for the target's first message after the cutover. Returns `None` if the target failed.
+    pub(super) async fn wait_for_target(&mut self) -> Option<(Attempt, Bytes)> {
         loop {
             match std::mem::take(self) {
-                Self::Nobody => return None,
-                Self::Speaks(leg, bytes) => return Some((*leg, bytes)),
-                waits => {
-                    *self = waits;
-                    self.turn().await;
+                Self::Idle => return None,
+                Self::Resumed(attempt, bytes) => return Some((*attempt, bytes)),
+                pending => {
+                    *self = pending;
+                    self.advance().await;
                 }
             }
         }
     }
 
-    /// The old worker was lost: the next one, when it has taken over and its answer begins with this token.
-    pub(super) fn rescue(&mut self, answered: usize) -> Option<(Leg, Bytes)> {
+    /// After a source failure, returns the target if it already resumed at exactly
+    /// `num_output_tokens`.
+    pub(super) fn take_resumed_target(&mut self, num_output_tokens: usize) -> Option<(Attempt, Bytes)> {
         match std::mem::take(self) {
-            Self::Speaks(leg, bytes) if begins_at(&bytes) == Some(answered) => Some((*leg, bytes)),
+            Self::Resumed(attempt, bytes) if resume_position(&bytes) == Some(num_output_tokens) => Some((*attempt, bytes)),
             _ => None,
         }
     }
 }
 
-/// Where an answer goes on, when this is the word that says so.
-pub(super) fn begins_at(bytes: &[u8]) -> Option<usize> {
-    match Said::read(bytes) {
-        Ok(Said::Way(WayNote::From(answered))) => Some(answered as usize),
+/// Returns the output position if `bytes` encodes a `ResumedAt` event.
+pub(super) fn resume_position(bytes: &[u8]) -> Option<usize> {
+    match WorkerMessage::decode(bytes) {
+        Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(num_output_tokens))) => Some(num_output_tokens as usize),
         _ => None,
     }
 }
 
-fn refuse(worker: &WorkerId, error: Option<&StreamError>) {
-    count("rejected");
-    let error = error.map_or_else(|| "it ended".to_owned(), ToString::to_string);
-    tracing::info!(%worker, error, "a running request was not taken over; it goes on where it is");
+fn record_rejection(worker: &WorkerId, error: Option<&StreamError>) {
+    count_migration("rejected");
+    let error = error.map_or_else(|| "stream closed".to_owned(), ToString::to_string);
+    tracing::info!(%worker, error, "migration target rejected the request; continuing on the source");
 }
 
-/// Counts what became of a move.
-pub(super) fn count(outcome: &'static str) {
-    metrics::counter!(Metric::GatewayMoved.name(), "outcome" => outcome).increment(1);
+pub(super) fn count_migration(outcome: &'static str) {
+    metrics::counter!(Metric::GatewayMigrations.name(), "outcome" => outcome).increment(1);
 }

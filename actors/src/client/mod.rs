@@ -1,8 +1,8 @@
-//! How a gateway, or a program, asks the cluster for tokens: find a worker, open a stream, read frames.
+//! The inference client: routes a tokenized request to a local or remote worker and streams its
+//! output.
 //!
-//! Called by the gateway's handlers, any number at a time. The same code serves workers of this process and of
-//! others. Never: holds text, HTTP or a KV block. What a request holds (its reservation, its worker stream, its
-//! count) lies in its [`GenerateStream`] and goes with it.
+//! A [`GenerateStream`] owns the request's router reservation, worker stream and in-flight count,
+//! and releases them on drop.
 
 mod attempt;
 mod request;
@@ -17,10 +17,10 @@ mod route_request;
 mod routing;
 mod response_stream;
 
-use crate::catalog::cache::REACH_WAIT;
-pub use request::Call;
-use state::Inner;
-use crate::rate_limit::limiter::Budgets;
+use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
+pub use request::GenerateCall;
+use state::ClientState;
+use crate::rate_limit::limiter::RateLimiter;
 use std::sync::Arc;
 
 use starling_ids::ModelId;
@@ -28,34 +28,35 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::time::Instant;
 
-use crate::indexer::handle::Knowledge;
-use crate::catalog::cache::View;
-use tokenizer_cache::Bundles;
-use failure_tracker::Failures;
+use crate::indexer::handle::IndexHandle;
+use crate::catalog::cache::CatalogCache;
+use tokenizer_cache::TokenizerCache;
+use failure_tracker::FailureTracker;
 use starling_balance::InFlightCounts;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ServedModel;
-use starling_protocol::rate_limit::Standing;
+use starling_protocol::rate_limit::RateLimitStatus;
 use starling_router::catalog::Catalog;
 pub use response_stream::GenerateStream;
 
-/// The cluster as a client sees it. Cheap to clone.
+/// Submits generation requests to the cluster. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ClusterClient {
-    inner: Arc<Inner>,
+    inner: Arc<ClientState>,
 }
 
 impl ClusterClient {
-    /// A client of this node's cluster.
+    /// Creates a client. `index` supplies load reports for fallback routing when no router shard
+    /// responds.
     #[must_use]
-    pub fn new(view: Arc<View>, knowledge: Option<Arc<Knowledge>>) -> Self {
-        let inner = Inner {
-            budgets: Budgets::new(view.clone()),
-            view,
-            knowledge,
-            bundles: Bundles::default(),
-            own: InFlightCounts::default(),
-            failures: Failures::default(),
+    pub fn new(catalog_cache: Arc<CatalogCache>, index: Option<Arc<IndexHandle>>) -> Self {
+        let inner = ClientState {
+            rate_limiter: RateLimiter::new(catalog_cache.clone()),
+            catalog_cache,
+            index,
+            tokenizers: TokenizerCache::default(),
+            in_flight: InFlightCounts::default(),
+            failures: FailureTracker::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -69,47 +70,49 @@ impl ClusterClient {
     /// Returns this node's current view of the routable workers.
     #[must_use]
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.inner.view.catalog()
+        self.inner.catalog_cache.catalog()
     }
 
     /// Returns whether a worker announces this model or recently did, even if none is routable now.
     #[must_use]
     pub fn is_known_model(&self, model: &ModelId) -> bool {
-        self.inner.view.is_known_model(model)
+        self.inner.catalog_cache.is_known_model(model)
     }
 
-    /// How a tenant's budget of so many tokens per minute stands, by what this client knows; `None` without a budget.
+    /// Returns this client's view of a tenant's token rate limit, or `None` if the tenant is
+    /// unlimited.
     #[must_use]
-    pub fn budget(&self, tenant: &str, per_minute: u64) -> Option<Standing> {
-        self.inner.budgets.standing(tenant, per_minute)
+    pub fn rate_limit_status(&self, tenant: &str, per_minute: u64) -> Option<RateLimitStatus> {
+        self.inner.rate_limiter.status(tenant, per_minute)
     }
 
-    /// Over how many shards the decisions about a model are spread.
+    /// Returns the number of partitions that a model's routing is sharded into.
     #[must_use]
-    pub fn parts_of(&self, model: &ModelId) -> u32 {
-        self.inner.view.catalog().parts_of(model)
+    pub fn num_partitions(&self, model: &ModelId) -> u32 {
+        self.inner.catalog_cache.catalog().num_partitions(model)
     }
 
-    /// Waits for a model that cannot be asked for now but in a moment, at most 5 s. Resolves at once when it can be, or
-    /// when nobody serves it.
-    pub async fn reach(&self, model: &ModelId) {
-        self.inner.view.reach(model, Instant::now() + REACH_WAIT).await;
+    /// Waits up to 5 s for a temporarily unreachable model. Returns immediately if the model is
+    /// routable or has no workers.
+    pub async fn wait_for_model(&self, model: &ModelId) {
+        self.inner.catalog_cache.wait_for_model(model, Instant::now() + MODEL_WAIT_TIMEOUT).await;
     }
 
-    /// Whether at least one model can be asked for.
+    /// Returns whether at least one model is routable.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        !self.inner.view.catalog().models.is_empty()
+        !self.inner.catalog_cache.catalog().models.is_empty()
     }
 
-    /// Tokenizer and template of a model, from any node that holds it. Kept by digest; concurrent asks share one fetch.
-    pub async fn bundle(&self, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
-        self.inner.bundles.get(&self.inner.view, card).await
+    /// Fetches a model's tokenizer and chat template. Results are cached by digest, and concurrent
+    /// calls share one fetch.
+    pub async fn tokenizer_bundle(&self, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
+        self.inner.tokenizers.get(&self.inner.catalog_cache, card).await
     }
 
-    /// Finds a worker that accepts the request; resolves before its first token. Dropping the future, or later the
-    /// stream, cancels the request wherever it is.
-    pub async fn generate(&self, call: Call) -> Result<GenerateStream, GenerateError> {
+    /// Routes a request and returns its output stream once a worker accepts it. Dropping the future
+    /// or the stream cancels the request.
+    pub async fn generate(&self, call: GenerateCall) -> Result<GenerateStream, GenerateError> {
         generate::generate(&self.inner, call).await
     }
 }

@@ -4,16 +4,16 @@ use starling_protocol::generate::BatchPart;
 use std::time::Duration;
 use starling_ids::RequestId;
 use starling_ids::baggage::Baggage;
-use starling_protocol::constraints::Wishes;
-use starling_protocol::decision_trace::Slip;
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::GenerateSpec;
 
 /// One prompt to complete.
 #[derive(Debug, Clone)]
-pub struct Call {
-    /// The client request; several prompts of one request share it.
+pub struct GenerateCall {
+    /// Request ID, shared by all calls of a batch.
     pub request: RequestId,
-    /// What is asked for.
+    /// Prompt and generation parameters.
     pub spec: GenerateSpec,
     /// This call's position and scheduling class within its batch.
     pub part: BatchPart,
@@ -21,20 +21,20 @@ pub struct Call {
     pub time_left: Duration,
     /// W3C `traceparent`, when the client sent one.
     pub trace_parent: Option<String>,
-    /// What the client wants everybody below to know.
+    /// Key-value context propagated to routers and workers.
     pub baggage: Baggage,
-    /// Whose request.
+    /// Tenant name for fair queueing and rate limiting.
     pub tenant: String,
     /// Lower runs first.
     pub priority: i32,
-    /// Its tenant's part beside other tenants, 1 to 1,000; 0 is read as 1.
+    /// The tenant's fair-share weight, 1 to 1,000; 0 is treated as 1.
     pub weight: u32,
-    /// Tokens per minute that its tenant may spend in the whole cluster; 0 without a bound.
-    pub budget: u64,
-    /// What keeps requests together on one worker, for policies that look at it.
+    /// The tenant's cluster-wide rate limit; 0 is unlimited.
+    pub tokens_per_minute: u64,
+    /// Session affinity key, for policies that use one.
     pub session: Option<String>,
-    /// What the client asks of the choice of worker itself.
-    pub wishes: Wishes,
-    /// Where the decisions are written down, for one who wants to know them.
-    pub slip: Option<Slip>,
+    /// Restrictions on worker selection.
+    pub constraints: RoutingConstraints,
+    /// If set, collects the request's routing decisions.
+    pub trace: Option<DecisionTrace>,
 }

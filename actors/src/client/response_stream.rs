@@ -1,10 +1,9 @@
-//! The frames of one request, with all that it holds.
+//! A request's output stream, which continues transparently across failover and migration.
 //!
-//! Called by whoever asked. Dropping it cancels the worker's sequences and gives the reservation back; so does its
-//! end. A worker that is lost mid-answer is replaced; the frames go on where they stopped. One that asks its client to leave
-//! is left when another one has taken over. Never: ends without saying why.
+//! Dropping the stream cancels the worker's sequences and releases the router reservation. A stream
+//! that ends early always yields an error.
 
-use super::attempt::Leg;
+use super::attempt::Attempt;
 use std::pin::Pin;
 use std::task::Context;
 use std::task::Poll;
@@ -14,37 +13,37 @@ use futures::Stream;
 use futures::StreamExt;
 use futures::stream;
 use futures::stream::BoxStream;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_cluster::transport::stream::StreamError;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use crate::rate_limit::limiter::Charge;
-use super::dispatcher::Journey;
-use super::migration::Next;
-use super::migration::begins_at;
-use super::migration::count;
-use super::error_classification::is_fault;
-use super::error_classification::lost;
-use super::routing::Hold;
-use super::routing::Routed;
-use starling_protocol::decision::Outcome;
+use crate::rate_limit::limiter::QuotaCharge;
+use super::dispatcher::RequestDispatcher;
+use super::migration::MigrationState;
+use super::migration::resume_position;
+use super::migration::count_migration;
+use super::error_classification::is_worker_failure;
+use super::error_classification::to_generate_error;
+use super::routing::ReservationGuard;
+use super::routing::WorkerAssignment;
+use starling_protocol::decision::RequestOutcome;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::Said;
-use starling_protocol::generate::WayNote;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::generate::WorkerMessage;
+use starling_protocol::generate::MigrationEvent;
+use starling_protocol::routing::RequestProgress;
 
-/// Frames in order; ends after the last answer's finish. After an error there is nothing more.
+/// Ordered output frames. Ends after the last choice finishes or after the first error.
 pub struct GenerateStream {
-    /// Who began to compute it.
+    /// The worker that first accepted the request.
     pub worker: WorkerId,
-    /// In which life.
+    /// Incarnation of that worker's node.
     pub incarnation: Incarnation,
-    /// Prefix blocks the router expected in its cache.
+    /// Prefix blocks that the router expected in that worker's cache.
     pub hit_blocks: u32,
     frames: BoxStream<'static, Result<GenerateFrame, GenerateError>>,
 }
@@ -64,19 +63,19 @@ impl Stream for GenerateStream {
 }
 
 impl GenerateStream {
-    pub(super) fn new(opened: Opened, routed: Routed, journey: Journey) -> Self {
+    pub(super) fn new(opened: OpenedStream, routed: WorkerAssignment, dispatcher: RequestDispatcher) -> Self {
         let (worker, incarnation, hit_blocks) = (routed.worker.clone(), routed.incarnation, routed.hit_blocks);
-        let unfinished = journey.spec.choices;
-        let told = vec![false; unfinished as usize];
-        let reader = Reader {
-            leg: Leg::new(opened, routed, journey.attempt()),
-            next: Next::Nobody,
-            pause: Pause::default(),
-            journey,
-            unfinished,
-            told,
-            outcome: Outcome::default(),
-            over: false,
+        let num_unfinished = dispatcher.spec.choices;
+        let cached_tokens_reported = vec![false; num_unfinished as usize];
+        let reader = ResponseReader {
+            attempt: Attempt::new(opened, routed, dispatcher.last_attempt_id()),
+            migration: MigrationState::Idle,
+            pause: MigrationPause::default(),
+            dispatcher,
+            num_unfinished,
+            cached_tokens_reported,
+            outcome: RequestOutcome::default(),
+            failed: false,
         };
         let frames = stream::unfold(reader, |mut reader| async move {
             let item = reader.next().await?;
@@ -86,7 +85,7 @@ impl GenerateStream {
     }
 
     /// Charges the output to the tenant's rate limit, if it has one.
-    pub(super) fn metered(self, charge: Option<Charge>) -> Self {
+    pub(super) fn metered(self, charge: Option<QuotaCharge>) -> Self {
         match charge {
             Some(charge) => Self { frames: charge.meter(self.frames), ..self },
             None => self,
@@ -94,217 +93,220 @@ impl GenerateStream {
     }
 }
 
-impl Drop for Reader {
-    /// An answer that is wanted no longer ends here too: a gateway that found a stop text needs no more of it.
+impl Drop for ResponseReader {
+    /// Reports the outcome of a stream that is dropped early, for example on a stop string match.
     fn drop(&mut self) {
         if self.outcome.answer_tokens > 0 {
-            self.conclude();
+            self.finish();
         }
     }
 }
 
-/// From the last token of a worker that was left to the first of the next one.
+/// Measures the gap between the source's last token and the target's first.
 #[derive(Debug, Default)]
-struct Pause {
+struct MigrationPause {
     last_token: Option<Instant>,
-    /// The request has moved and its next token has not come.
-    moved: bool,
+    /// Set from the cutover until the next token arrives.
+    migrated: bool,
 }
 
-struct Reader {
-    leg: Leg,
-    /// Who is to go on.
-    next: Next,
-    pause: Pause,
-    journey: Journey,
-    unfinished: u32,
-    /// Answers whose cached tokens the client was told.
-    told: Vec<bool>,
-    outcome: Outcome,
-    over: bool,
+struct ResponseReader {
+    attempt: Attempt,
+    migration: MigrationState,
+    pause: MigrationPause,
+    dispatcher: RequestDispatcher,
+    num_unfinished: u32,
+    /// Indexed by choice.
+    cached_tokens_reported: Vec<bool>,
+    outcome: RequestOutcome,
+    failed: bool,
 }
 
-impl Reader {
+impl ResponseReader {
     async fn next(&mut self) -> Option<Result<GenerateFrame, GenerateError>> {
-        while !self.over {
-            let heard = tokio::select! {
+        while !self.failed {
+            let received = tokio::select! {
                 biased;
-                heard = self.leg.rx.recv() => heard,
-                () = self.next.turn() => continue,
-                () = asked(&mut self.leg.hold) => {
-                    if self.unfinished > 0 && self.leg.spoke {
-                        self.next.seek(&mut self.journey, &self.leg);
+                received = self.attempt.rx.recv() => received,
+                () = self.migration.advance() => continue,
+                () = migration_requested(&mut self.attempt.reservation) => {
+                    if self.num_unfinished > 0 && self.attempt.has_first_token {
+                        self.migration.start(&mut self.dispatcher, &self.attempt);
                     }
                     continue;
                 }
             };
-            let item = match heard {
-                // The worker shows that it is alive.
+            let item = match received {
+                // Keepalive.
                 Some(Ok(bytes)) if bytes.is_empty() => continue,
-                Some(Ok(bytes)) => match self.hear(&bytes).await {
+                Some(Ok(bytes)) => match self.handle_message(&bytes).await {
                     Some(item) => item,
                     None => continue,
                 },
-                // Every answer was whole when the worker was lost.
-                Some(Err(_)) if self.unfinished == 0 => break,
-                Some(Err(error)) => match self.go_on(error).await {
+                // The worker failed after every choice had finished.
+                Some(Err(_)) if self.num_unfinished == 0 => break,
+                Some(Err(error)) => match self.fail_over(error).await {
                     Ok(()) => continue,
                     Err(error) => Err(error),
                 },
-                None if self.unfinished == 0 => break,
-                None => Err(self.lost("the stream ended before every answer did")),
+                None if self.num_unfinished == 0 => break,
+                None => Err(self.worker_lost("the stream ended before all choices finished")),
             };
             if item.is_err() {
-                self.over = true;
-                self.leg.hold = None;
+                self.failed = true;
+                self.attempt.reservation = None;
             }
             return Some(item);
         }
         None
     }
 
-    /// Takes what the worker says. `None` when it is nothing for the client.
-    async fn hear(&mut self, bytes: &[u8]) -> Option<Result<GenerateFrame, GenerateError>> {
-        let unreadable = |error| self.lost(&format!("a frame cannot be read: {error}"));
-        match Said::read(bytes).map_err(unreadable) {
+    /// Handles one worker message and returns the item to yield, if any.
+    async fn handle_message(&mut self, bytes: &[u8]) -> Option<Result<GenerateFrame, GenerateError>> {
+        let decode_error = |error| self.worker_lost(&format!("failed to decode frame: {error}"));
+        match WorkerMessage::decode(bytes).map_err(decode_error) {
             Err(error) => Some(Err(error)),
-            Ok(Said::Frame(frame)) => Some(Ok(self.frame(frame))),
-            Ok(Said::Way(WayNote::Leave)) => {
-                if self.unfinished > 0 {
-                    self.next.seek(&mut self.journey, &self.leg);
+            Ok(WorkerMessage::Frame(frame)) => Some(Ok(self.handle_frame(frame))),
+            Ok(WorkerMessage::Migration(MigrationEvent::Requested)) => {
+                if self.num_unfinished > 0 {
+                    self.migration.start(&mut self.dispatcher, &self.attempt);
                 }
                 None
             }
-            Ok(Said::Way(WayNote::Moved)) => {
-                let arrived = self.next.arrive().await;
-                self.arrive(arrived, StreamError::Broken("it had left for another worker".to_owned()))
+            Ok(WorkerMessage::Migration(MigrationEvent::Completed)) => {
+                let target = self.migration.wait_for_target().await;
+                self.complete_migration(target, StreamError::Broken("the migration target failed to resume the request".to_owned()))
                     .await
                     .err()
                     .map(Err)
             }
-            Ok(Said::Way(WayNote::From(_))) => None,
+            Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(_))) => None,
         }
     }
 
-    /// To the worker that took the request over; without one, or when it begins elsewhere than here, to any other.
-    async fn arrive(&mut self, next: Option<(Leg, Bytes)>, error: StreamError) -> Result<(), GenerateError> {
-        let answered = self.journey.answered();
-        match next.filter(|(_, bytes)| begins_at(bytes) == Some(answered)) {
-            Some((leg, _)) => {
-                count("migrated");
-                tracing::debug!(from = %self.leg.worker, to = %leg.worker, answered, "a request goes on elsewhere");
-                self.turn_to(leg);
-                self.pause.moved = true;
+    /// Switches to the migration target. Fails over if the target is missing or resumed at a
+    /// different position.
+    async fn complete_migration(&mut self, target: Option<(Attempt, Bytes)>, error: StreamError) -> Result<(), GenerateError> {
+        let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
+        match target.filter(|(_, bytes)| resume_position(bytes) == Some(num_output_tokens)) {
+            Some((attempt, _)) => {
+                count_migration("migrated");
+                tracing::debug!(from = %self.attempt.worker, to = %attempt.worker, num_output_tokens, "request migrated");
+                self.switch_to(attempt);
+                self.pause.migrated = true;
                 Ok(())
             }
             None => {
-                count("lost");
-                self.go_on(error).await
+                count_migration("lost");
+                self.fail_over(error).await
             }
         }
     }
 
-    /// To another worker; the error is the client's when there is none.
-    async fn go_on(&mut self, error: StreamError) -> Result<(), GenerateError> {
-        // An engine in another process may find the request wrong only after its worker took it: no other would do better.
-        if let StreamError::Failed(fault) = &error
-            && fault.kind == FaultKind::Invalid
+    /// Resumes on another worker, or returns the error to report to the caller.
+    async fn fail_over(&mut self, error: StreamError) -> Result<(), GenerateError> {
+        // A remote engine may validate the request only after its worker accepted it. Retrying
+        // cannot help.
+        if let StreamError::Failed(rpc_error) = &error
+            && rpc_error.kind == RpcErrorKind::Invalid
         {
-            return Err(GenerateError::Invalid { message: fault.message.clone(), param: fault.param.clone() });
+            return Err(GenerateError::Invalid { message: rpc_error.message.clone(), param: rpc_error.param.clone() });
         }
-        if !self.leg.spoke && is_fault(&error) && Instant::now() < self.journey.deadline {
-            self.journey.fault_of(&self.leg.worker, self.leg.incarnation, self.leg.hold.as_ref());
+        if !self.attempt.has_first_token && is_worker_failure(&error) && Instant::now() < self.dispatcher.deadline {
+            self.dispatcher.record_worker_failure(&self.attempt.worker, self.attempt.incarnation, self.attempt.reservation.as_ref());
         }
-        // What the lost worker held goes back before the next decision.
-        self.leg.hold = None;
-        if let Some((leg, _)) = self.next.rescue(self.journey.answered()) {
-            count("migrated");
-            self.turn_to(leg);
+        // Release the failed worker's reservation before routing again.
+        self.attempt.reservation = None;
+        if let Some((attempt, _)) = self.migration.take_resumed_target(self.dispatcher.num_unfinished_output_tokens()) {
+            count_migration("migrated");
+            self.switch_to(attempt);
             return Ok(());
         }
-        match self.journey.resume(&self.leg.worker, &error).await {
+        match self.dispatcher.fail_over(&self.attempt.worker, &error).await {
             Some((opened, routed)) => {
-                self.turn_to(Leg::new(opened, routed, self.journey.attempt()));
+                self.switch_to(Attempt::new(opened, routed, self.dispatcher.last_attempt_id()));
                 Ok(())
             }
-            None => Err(lost(&self.leg.worker, error)),
+            None => Err(to_generate_error(&self.attempt.worker, error)),
         }
     }
 
-    /// Hears another worker from now on. Of an answer that has begun it would count as cached what this request computed
-    /// itself, also when the first worker was lost before it told its own count, which servers tell at the end.
-    fn turn_to(&mut self, leg: Leg) {
-        for (told, so_far) in self.told.iter_mut().zip(&self.journey.spec.so_far) {
-            *told |= !so_far.tokens.is_empty();
+    /// Switches to a new attempt. Its cached token counts are ignored for choices that already have
+    /// output, since they would include this request's own blocks. That also applies if the first
+    /// worker never reported a count, as remote engines do so only at the end.
+    fn switch_to(&mut self, attempt: Attempt) {
+        for (reported, output) in self.cached_tokens_reported.iter_mut().zip(&self.dispatcher.spec.partial_outputs) {
+            *reported |= !output.tokens.is_empty();
         }
-        self.leg = leg;
+        self.attempt = attempt;
     }
 
-    fn frame(&mut self, mut frame: GenerateFrame) -> GenerateFrame {
-        self.journey.said(&frame);
-        // Only the first worker's word counts.
-        if let Some(told) = self.told.get_mut(frame.choice as usize)
-            && std::mem::replace(told, *told || frame.cached_tokens.is_some())
+    fn handle_frame(&mut self, mut handle_frame: GenerateFrame) -> GenerateFrame {
+        self.dispatcher.record_output(&handle_frame);
+        // Report cached tokens at most once per choice.
+        if let Some(reported) = self.cached_tokens_reported.get_mut(handle_frame.choice as usize)
+            && std::mem::replace(reported, *reported || handle_frame.cached_tokens.is_some())
         {
-            frame.cached_tokens = None;
+            handle_frame.cached_tokens = None;
         }
-        self.take_note(&frame);
-        if frame.finish.is_some() {
-            self.unfinished = self.unfinished.saturating_sub(1);
-            if self.unfinished == 0 {
-                // Nothing runs there any more; the next decision shall see it.
-                self.conclude();
+        self.record_progress(&handle_frame);
+        if handle_frame.finish.is_some() {
+            self.num_unfinished = self.num_unfinished.saturating_sub(1);
+            if self.num_unfinished == 0 {
+                // Release the reservation now, so that the next routing decision sees the free
+                // capacity.
+                self.finish();
             }
         }
-        frame
+        handle_frame
     }
 
-    /// Adds to what came of the request; the shard hears of its first token.
-    fn take_note(&mut self, frame: &GenerateFrame) {
+    /// Updates the outcome and reports an attempt's first token to the router.
+    fn record_progress(&mut self, frame: &GenerateFrame) {
         if !frame.tokens.is_empty() {
-            let before = self.pause.last_token.replace(Instant::now());
-            if std::mem::take(&mut self.pause.moved)
-                && let Some(before) = before
+            let previous = self.pause.last_token.replace(Instant::now());
+            if std::mem::take(&mut self.pause.migrated)
+                && let Some(previous) = previous
             {
-                metrics::histogram!(Metric::GatewayMoveSeconds.name()).record(before.elapsed().as_secs_f64());
+                metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name()).record(previous.elapsed().as_secs_f64());
             }
         }
         if self.outcome.answer_tokens == 0 && !frame.tokens.is_empty() {
-            self.outcome.ttft_ms = ms(self.journey.begun);
+            self.outcome.ttft_ms = elapsed_ms(self.dispatcher.started_at);
         }
-        if !self.leg.spoke && !frame.tokens.is_empty() {
-            self.leg.spoke = true;
-            self.leg.hold.iter().for_each(|hold| hold.note(RouteNote::Prefilled));
-            self.journey.inner.failures.worked(&self.leg.worker, self.leg.incarnation);
+        if !self.attempt.has_first_token && !frame.tokens.is_empty() {
+            self.attempt.has_first_token = true;
+            self.attempt.reservation.iter().for_each(|reservation| reservation.report_progress(RequestProgress::Prefilled));
+            self.dispatcher.client.failures.record_success(&self.attempt.worker, self.attempt.incarnation);
         }
         self.outcome.cached_tokens += frame.cached_tokens.unwrap_or(0);
         self.outcome.answer_tokens += u32::try_from(frame.tokens.len()).unwrap_or(u32::MAX);
     }
 
-    /// Gives the reservation back with what came of it.
-    fn conclude(&mut self) {
-        self.next = Next::Nobody;
-        if let Some(hold) = self.leg.hold.take() {
-            let (total_ms, resumed) = (ms(self.journey.begun), self.journey.losses);
-            let outcome = Outcome { total_ms, resumed, ..self.outcome };
-            hold.note(RouteNote::Ended(outcome));
-            self.journey.slip.iter().for_each(|slip| slip.ended(outcome));
+    /// Reports the outcome and releases the reservation.
+    fn finish(&mut self) {
+        self.migration = MigrationState::Idle;
+        if let Some(reservation) = self.attempt.reservation.take() {
+            let (total_ms, resumed) = (elapsed_ms(self.dispatcher.started_at), self.dispatcher.num_failovers);
+            let outcome = RequestOutcome { total_ms, resumed, ..self.outcome };
+            reservation.report_progress(RequestProgress::Completed(outcome));
+            self.dispatcher.trace.iter().for_each(|trace| trace.set_outcome(outcome));
         }
     }
 
-    fn lost(&self, reason: &str) -> GenerateError {
-        GenerateError::WorkerLost { worker: self.leg.worker.clone(), reason: reason.to_owned() }
+    fn worker_lost(&self, reason: &str) -> GenerateError {
+        GenerateError::WorkerLost { worker: self.attempt.worker.clone(), reason: reason.to_owned() }
     }
 }
 
-/// Waits until the shard wishes that the request goes on elsewhere.
-async fn asked(hold: &mut Option<Hold>) {
-    match hold {
-        Some(hold) => hold.asked().await,
+/// Resolves when the router requests a migration.
+async fn migration_requested(reservation: &mut Option<ReservationGuard>) {
+    match reservation {
+        Some(reservation) => reservation.migration_requested().await,
         None => std::future::pending().await,
     }
 }
 
-fn ms(since: Instant) -> f64 {
+fn elapsed_ms(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1e3
 }

@@ -1,7 +1,7 @@
-//! What the router is asked about a request: at its beginning, and again when its answer has begun.
+//! Builds route requests for new and resumed generations.
 //!
-//! Called by the generate loop and by the request's way. A request that goes on elsewhere brings prompt and answer along, so
-//! the question counts both: their tokens are what the next worker computes, and their full blocks are what it may hold. Pure.
+//! A resumed request is routed as if its output so far were part of the prompt, because the next
+//! worker must prefill both and may have either cached.
 
 use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hash;
@@ -9,71 +9,70 @@ use starling_kv::hash::block_hashes;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 
-use super::request::Call;
-use starling_protocol::constraints::Wishes;
+use super::request::GenerateCall;
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::RouteRequest;
 
-/// How the blocks of one request are hashed.
+/// The model version and block hashing parameters of one request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Hashing {
+pub(super) struct RouteRequestBuilder {
     version: ModelVersion,
     seed: HashSeed,
-    block_tokens: usize,
+    block_size: usize,
 }
 
-impl Hashing {
-    pub(super) fn of(spec: &GenerateSpec, card: &ModelCard) -> Self {
+impl RouteRequestBuilder {
+    pub(super) fn new(spec: &GenerateSpec, card: &ModelCard) -> Self {
         let seed = spec.hash_seed(card.hash_seed);
-        Self { version: ModelVersion::of(card), seed, block_tokens: (card.block_tokens as usize).max(1) }
+        Self { version: ModelVersion::from_card(card), seed, block_size: (card.block_size as usize).max(1) }
     }
 
-    /// The question about a request that has not begun.
-    pub(super) fn question(self, call: &Call) -> RouteRequest {
+    pub(super) fn build(self, call: &GenerateCall) -> RouteRequest {
         let spec = &call.spec;
         RouteRequest {
             request: call.request,
             model: VersionedModel { name: spec.model.clone(), version: self.version },
-            hashes: block_hashes(self.seed, &spec.prompt, self.block_tokens),
-            prompt_tokens: tokens(spec.prompt.len()),
-            answer_tokens_max: spec.choices.saturating_mul(spec.stop.tokens_max),
+            hashes: block_hashes(self.seed, &spec.prompt, self.block_size),
+            prompt_tokens: saturating_u32(spec.prompt.len()),
+            max_output_tokens: spec.choices.saturating_mul(spec.stop.max_tokens),
             exclude: Vec::new(),
             failed: Vec::new(),
-            leaves: None,
+            migrate_from: None,
             choices: spec.choices,
             session: call.session.clone(),
-            may_wait: true,
+            allow_queueing: true,
             best_effort: call.part.best_effort,
-            begun: false,
+            is_resumed: false,
             weight: call.weight,
-            wishes: Wishes { receipt: call.slip.is_some(), adapter: spec.adapter.clone(), ..call.wishes.clone() },
+            constraints: RoutingConstraints { explain: call.trace.is_some(), adapter: spec.adapter.clone(), ..call.constraints.clone() },
         }
     }
 
-    /// Brings the question up to what the answers have said: the longest of those that go on stands for all. Nothing changes
-    /// for a request without an answer.
-    pub(super) fn go_on(self, ask: &mut RouteRequest, spec: &GenerateSpec) {
-        let begun = (0..spec.choices).map(|choice| spec.begun(choice)).filter(|(_, wanted)| *wanted);
-        let left = |said: usize| u64::from(spec.stop.tokens_max).saturating_sub(said as u64);
-        let (wanted, budget) = begun.clone().fold((0, 0), |(n, sum), (said, _)| (n + 1, sum + left(said.len())));
-        let Some((said, _)) = begun.max_by_key(|(said, _)| said.len()).filter(|(said, _)| !said.is_empty()) else {
+    /// Extends `request` with the output of the longest unfinished choice. Does nothing if there is
+    /// no output yet.
+    pub(super) fn update_for_resume(self, request: &mut RouteRequest, spec: &GenerateSpec) {
+        let unfinished = (0..spec.choices).map(|choice| spec.choice_progress(choice)).filter(|(_, is_unfinished)| *is_unfinished);
+        let remaining = |num_generated: usize| u64::from(spec.stop.max_tokens).saturating_sub(num_generated as u64);
+        let (num_unfinished, remaining_tokens) = unfinished.clone().fold((0, 0), |(n, sum), (output, _)| (n + 1, sum + remaining(output.len())));
+        let Some((output, _)) = unfinished.max_by_key(|(output, _)| output.len()).filter(|(output, _)| !output.is_empty()) else {
             return;
         };
-        // The prompt's own full blocks stay as they are, whichever answer was the longest the last time.
-        ask.hashes.truncate(spec.prompt.len() / self.block_tokens);
-        let rest = spec.prompt.get(ask.hashes.len() * self.block_tokens..).unwrap_or_default();
-        let tail = [rest, said].concat();
-        for block in tail.chunks_exact(self.block_tokens) {
-            ask.hashes.push(block_hash(self.seed, ask.hashes.last().copied(), block));
+        // Keep only the prompt's full blocks, since a different choice may now be the longest.
+        request.hashes.truncate(spec.prompt.len() / self.block_size);
+        let rest = spec.prompt.get(request.hashes.len() * self.block_size..).unwrap_or_default();
+        let tail = [rest, output].concat();
+        for block in tail.chunks_exact(self.block_size) {
+            request.hashes.push(block_hash(self.seed, request.hashes.last().copied(), block));
         }
-        ask.prompt_tokens = tokens(spec.prompt.len() + said.len());
-        ask.answer_tokens_max = u32::try_from(budget).unwrap_or(u32::MAX);
-        ask.choices = wanted;
+        request.prompt_tokens = saturating_u32(spec.prompt.len() + output.len());
+        request.max_output_tokens = u32::try_from(remaining_tokens).unwrap_or(u32::MAX);
+        request.choices = num_unfinished;
     }
 }
 
-fn tokens(count: usize) -> u32 {
+fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
@@ -87,10 +86,10 @@ mod tests {
     use super::*;
     use crate::test_harness::TestModel;
     use crate::test_harness::spec;
-    use starling_protocol::generate::SoFar;
+    use starling_protocol::generate::PartialOutput;
 
-    fn asked(spec: &GenerateSpec, hashing: Hashing) -> RouteRequest {
-        hashing.question(&Call {
+    fn build_request(spec: &GenerateSpec, builder: RouteRequestBuilder) -> RouteRequest {
+        builder.build(&GenerateCall {
             request: RequestId(1),
             spec: spec.clone(),
             time_left: std::time::Duration::from_secs(1),
@@ -100,55 +99,54 @@ mod tests {
             tenant: String::new(),
             priority: 0,
             weight: 1,
-            budget: 0,
+            tokens_per_minute: 0,
             session: None,
-            wishes: Wishes::default(),
-            slip: None,
+            constraints: RoutingConstraints::default(),
+            trace: None,
         })
     }
 
     proptest! {
-        /// Whatever came in how many pieces: the question is the one about a prompt that ends with the answer.
         #[test]
-        fn a_resumed_question_counts_prompt_and_answer(
+        fn resumed_request_treats_output_as_prompt(
             prompt in prop::collection::vec(0u32..9_000, 1..90),
-            pieces in prop::collection::vec(prop::collection::vec(0u32..9_000, 0..40), 1..4),
+            chunks in prop::collection::vec(prop::collection::vec(0u32..9_000, 0..40), 1..4),
         ) {
             let card = TestModel::new().card;
-            let mut begun = spec(prompt.clone(), 1_000);
-            let hashing = Hashing::of(&begun, &card);
-            let mut ask = asked(&begun, hashing);
-            begun.so_far = vec![SoFar::default()];
-            let mut said: Vec<TokenId> = Vec::new();
-            for piece in pieces {
-                said.extend(&piece);
-                begun.so_far[0].tokens.extend(piece);
-                hashing.go_on(&mut ask, &begun);
+            let mut resumed = spec(prompt.clone(), 1_000);
+            let builder = RouteRequestBuilder::new(&resumed, &card);
+            let mut request = build_request(&resumed, builder);
+            resumed.partial_outputs = vec![PartialOutput::default()];
+            let mut output: Vec<TokenId> = Vec::new();
+            for chunk in chunks {
+                output.extend(&chunk);
+                resumed.partial_outputs[0].tokens.extend(chunk);
+                builder.update_for_resume(&mut request, &resumed);
             }
-            let whole = asked(&spec([prompt, said.clone()].concat(), 1_000 - said.len() as u32), hashing);
-            prop_assert_eq!(ask, whole);
+            let expected = build_request(&spec([prompt, output.clone()].concat(), 1_000 - output.len() as u32), builder);
+            prop_assert_eq!(request, expected);
         }
     }
 
     #[test]
-    fn of_many_answers_the_longest_that_goes_on_is_asked_about() {
+    fn resumed_request_uses_longest_unfinished_choice() {
         let card = TestModel::new().card;
-        let mut begun =
+        let mut resumed =
             GenerateSpec { choices: 3, model: ModelId::new("test").expect("name"), ..spec(vec![7; 20], 100) };
-        let hashing = Hashing::of(&begun, &card);
-        let mut ask = asked(&begun, hashing);
-        assert_eq!((ask.choices, ask.answer_tokens_max, ask.hashes.len()), (3, 300, 1));
-        let said = |len: usize, ended| SoFar { tokens: vec![9; len], ended };
-        begun.so_far = vec![said(90, true), said(13, false), said(2, false)];
-        hashing.go_on(&mut ask, &begun);
-        assert_eq!((ask.choices, ask.answer_tokens_max), (2, 87 + 98));
-        assert_eq!((ask.prompt_tokens, ask.hashes.len()), (33, 2));
-        // The other one is the longer now: nothing of the first is left.
-        begun.so_far[1].ended = true;
-        begun.so_far[2].tokens = vec![8; 40];
-        hashing.go_on(&mut ask, &begun);
-        assert_eq!((ask.prompt_tokens, ask.hashes.len(), ask.answer_tokens_max), (60, 3, 60));
-        let whole = asked(&spec([vec![7; 20], vec![8; 40]].concat(), 60), hashing);
-        assert_eq!(ask.hashes, whole.hashes);
+        let builder = RouteRequestBuilder::new(&resumed, &card);
+        let mut request = build_request(&resumed, builder);
+        assert_eq!((request.choices, request.max_output_tokens, request.hashes.len()), (3, 300, 1));
+        let output = |len: usize, finished| PartialOutput { tokens: vec![9; len], finished };
+        resumed.partial_outputs = vec![output(90, true), output(13, false), output(2, false)];
+        builder.update_for_resume(&mut request, &resumed);
+        assert_eq!((request.choices, request.max_output_tokens), (2, 87 + 98));
+        assert_eq!((request.prompt_tokens, request.hashes.len()), (33, 2));
+        // Another choice becomes the longest, so its hashes replace the previous ones.
+        resumed.partial_outputs[1].finished = true;
+        resumed.partial_outputs[2].tokens = vec![8; 40];
+        builder.update_for_resume(&mut request, &resumed);
+        assert_eq!((request.prompt_tokens, request.hashes.len(), request.max_output_tokens), (60, 3, 60));
+        let expected = build_request(&spec([vec![7; 20], vec![8; 40]].concat(), 60), builder);
+        assert_eq!(request.hashes, expected.hashes);
     }
 }

@@ -1,15 +1,15 @@
-//! Asks the shard that owns a prompt's slot; when no shard answers, chooses by itself and says so.
+//! Routes a request through the shard that owns its slot, falling back to local routing if no shard
+//! responds.
 //!
-//! Called by the generate loop before each try. The reservation is a stream that stays open: dropping [`Routed`]
-//! gives it back before the next worker is tried.
+//! The open route stream is the reservation. Dropping the [`WorkerAssignment`] releases it.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_cluster::transport::stream::StreamError;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
@@ -19,73 +19,73 @@ use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use super::state::Inner;
-use super::error_classification::Tries;
+use super::state::ClientState;
+use super::error_classification::AttemptHistory;
 use starling_balance::InFlightGuard;
 use crate::indexer::handle::WorkerStatus;
-use crate::router::LEAVE;
-use starling_protocol::decision::Receipt;
+use crate::router::MIGRATE_FRAME;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RequestProgress;
 use starling_protocol::routing::RouteReply;
 use starling_protocol::routing::RouteRequest;
-use starling_protocol::routing::WISHES;
+use starling_protocol::routing::CONSTRAINTS_PARAM;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogWorker;
 use starling_balance::PickStrategy;
 use starling_router::workers::admission::best_effort_limit;
-use starling_router::sharding::rendezvous::rank;
-use starling_router::sharding::rendezvous::slot_of;
+use starling_router::sharding::rendezvous::rank_routers;
+use starling_router::sharding::rendezvous::partition_for;
 
-/// Longest wait for a shard; a decision takes microseconds, so this is a dead or frozen node.
-const SHARD_MAX: Duration = Duration::from_millis(1_500);
+/// Routing takes microseconds, so exceeding this timeout indicates a dead or hung node.
+const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// How long a shard in whose queue a request waits may say nothing.
-const SIGN_MAX: Duration = Duration::from_secs(5);
+/// Maximum gap between keepalives while a request is queued.
+const QUEUE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Shards asked before this client decides by itself.
-const SHARDS_TRIED: usize = 2;
+/// Shards to try before routing locally.
+const MAX_SHARDS_TRIED: usize = 2;
 
-/// How often a request that lost its place in a queue, with the shard that kept it, asks for another.
-const PLACES_LOST_MAX: u32 = 20;
-/// Before it does: a shard is restarted in a tenth of a second.
-const PLACE_LOST_WAIT: Duration = Duration::from_millis(150);
+/// Maximum resubmissions of a queued request after its shard fails.
+const MAX_RESUBMITS: u32 = 20;
+/// Slightly longer than a shard restart, which takes about 100 ms.
+const RESUBMIT_DELAY: Duration = Duration::from_millis(150);
 
-/// Where to go, and the hold on it.
+/// The selected worker and the capacity reserved on it.
 #[derive(Debug)]
-pub(super) struct Routed {
+pub(super) struct WorkerAssignment {
     pub(super) worker: WorkerId,
     pub(super) incarnation: Incarnation,
     pub(super) hit_blocks: u32,
     pub(super) source: Option<KvSource>,
-    pub(super) receipt: Option<Receipt>,
-    pub(super) hold: Hold,
+    pub(super) record: Option<DecisionRecord>,
+    pub(super) reservation: ReservationGuard,
 }
 
-/// What is given back when the request ends.
+/// Releases the router reservation and the local in-flight count on drop.
 #[derive(Debug)]
-pub(super) struct Hold {
-    /// The shard's reservation; its end gives it back. `None` without a shard.
-    reservation: Option<Line>,
-    _own: InFlightGuard<(WorkerId, Incarnation)>,
+pub(super) struct ReservationGuard {
+    /// `None` if the request was routed locally.
+    stream: Option<RouteStream>,
+    _in_flight: InFlightGuard<(WorkerId, Incarnation)>,
 }
 
-/// The open stream to a shard; its end says that nothing more is wanted.
+/// An open stream to a router shard, closed gracefully on drop.
 #[derive(Debug)]
-struct Line {
+struct RouteStream {
     tx: Option<StreamTx>,
     rx: StreamRx,
 }
 
-impl Line {
-    /// Waits in the shard's queue. A shard that does not say that the place is kept is frozen.
-    async fn turn(&mut self) -> Result<Bytes, StreamError> {
+impl RouteStream {
+    /// Waits for a queued request's reply. Fails if keepalives stop.
+    async fn wait_for_reply(&mut self) -> Result<Bytes, StreamError> {
         loop {
-            let frame = timeout(SIGN_MAX, self.rx.recv()).await;
-            let silent = |_| StreamError::Inactive(u64::try_from(SIGN_MAX.as_millis()).unwrap_or(u64::MAX));
-            let ended = || StreamError::Broken("the shard ended it without a word".to_owned());
-            let frame = frame.map_err(silent)?.ok_or_else(ended)??;
+            let frame = timeout(QUEUE_KEEPALIVE_TIMEOUT, self.rx.recv()).await;
+            let timed_out = |_| StreamError::Inactive(u64::try_from(QUEUE_KEEPALIVE_TIMEOUT.as_millis()).unwrap_or(u64::MAX));
+            let closed = || StreamError::Broken("the router shard closed the stream without a reply".to_owned());
+            let frame = frame.map_err(timed_out)?.ok_or_else(closed)??;
             if !frame.is_empty() {
                 return Ok(frame);
             }
@@ -93,7 +93,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for RouteStream {
     fn drop(&mut self) {
         if let Some(tx) = self.tx.take() {
             tx.end();
@@ -101,164 +101,168 @@ impl Drop for Line {
     }
 }
 
-impl Hold {
-    /// Waits until the shard wishes that the request goes on at another worker. Cancelling the wait loses nothing.
-    pub(super) async fn asked(&mut self) {
-        if let Some(line) = &mut self.reservation {
-            // A shard has nothing to say for as long as the request runs.
-            line.rx.set_inactivity(None);
-            while let Some(Ok(frame)) = line.rx.recv().await {
-                if frame == LEAVE {
+impl ReservationGuard {
+    /// Resolves when the shard requests a migration. Cancel safe.
+    pub(super) async fn migration_requested(&mut self) {
+        if let Some(stream) = &mut self.stream {
+            // The shard sends no keepalives while the request runs.
+            stream.rx.set_inactivity_timeout(None);
+            while let Some(Ok(frame)) = stream.rx.recv().await {
+                if frame == MIGRATE_FRAME {
                     return;
                 }
             }
-            // A shard that is gone wishes nothing; what it held is given back with the rest.
+            // Losing the shard does not affect a running request.
         }
         std::future::pending().await
     }
 
-    /// Whether a shard decided, which has a queue.
-    pub(super) fn by_shard(&self) -> bool {
-        self.reservation.is_some()
+    /// Returns whether a shard routed the request, in which case it can be queued again.
+    pub(super) fn is_from_shard(&self) -> bool {
+        self.stream.is_some()
     }
 
-    /// Tells the shard how the request gets on. A note that finds no credit is left out: the shard does without.
-    pub(super) fn note(&self, note: RouteNote) {
-        if let Some(tx) = self.reservation.as_ref().and_then(|line| line.tx.as_ref())
-            && let Ok(bytes) = rmp_serde::to_vec(&note)
+    /// Sends progress to the shard. Best effort: the message is dropped if the stream has no send
+    /// credit.
+    pub(super) fn report_progress(&self, progress: RequestProgress) {
+        if let Some(tx) = self.stream.as_ref().and_then(|stream| stream.tx.as_ref())
+            && let Ok(bytes) = rmp_serde::to_vec(&progress)
         {
             tx.try_send(bytes.into()).ok();
         }
     }
 }
 
-/// Finds a worker for one try. `None` when there is nobody left; `tries` knows why.
-pub(super) async fn route(inner: &Inner, ask: &RouteRequest, context: &Context, tries: &mut Tries) -> Option<Routed> {
-    for lost in 0..=PLACES_LOST_MAX {
-        match ask_shards(inner, ask, context).await {
-            Asked::Routed(routed) => return Some(*routed),
-            Asked::Refused(fault) => {
-                tries.note_shard(fault);
+/// Selects a worker for one attempt. On failure, records the reason in `history` and returns
+/// `None`.
+pub(super) async fn route(client: &ClientState, request: &RouteRequest, context: &Context, history: &mut AttemptHistory) -> Option<WorkerAssignment> {
+    for num_resubmits in 0..=MAX_RESUBMITS {
+        match query_shards(client, request, context).await {
+            ShardOutcome::Routed(routed) => return Some(*routed),
+            ShardOutcome::Rejected(rejection) => {
+                history.record_router_rejection(rejection);
                 return None;
             }
-            Asked::PlaceLost | Asked::Nobody if inner.view.catalog().is_superseded(&ask.model) => break,
-            // The shard is being restarted: whoever waited goes on to wait, instead of running to a full worker with all others.
-            Asked::PlaceLost if lost < PLACES_LOST_MAX => tokio::time::sleep(PLACE_LOST_WAIT).await,
-            Asked::Nobody if lost > 0 && lost < PLACES_LOST_MAX => tokio::time::sleep(PLACE_LOST_WAIT).await,
-            Asked::PlaceLost | Asked::Nobody => break,
+            ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable if client.catalog_cache.catalog().is_superseded(&request.model) => break,
+            // Wait for the shard to restart. Routing locally would send its whole queue to
+            // saturated workers.
+            ShardOutcome::QueueEntryLost if num_resubmits < MAX_RESUBMITS => tokio::time::sleep(RESUBMIT_DELAY).await,
+            ShardOutcome::Unavailable if num_resubmits > 0 && num_resubmits < MAX_RESUBMITS => tokio::time::sleep(RESUBMIT_DELAY).await,
+            ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable => break,
         }
     }
     metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
-    match choose(inner, &inner.view.catalog(), ask) {
-        Some(reply) => Some(routed(inner, reply, None)),
+    match route_locally(client, &client.catalog_cache.catalog(), request) {
+        Some(reply) => Some(new_assignment(client, reply, None)),
         None => {
-            let limits = ask.wishes.limits().map_or_else(String::new, |limits| format!(" that {limits}"));
-            let nobody = format!("no worker is left for `{}`{limits}", ask.model);
-            tries.note_shard(Fault::new(FaultKind::NotFound, nobody));
+            let constraints = request.constraints.describe().map_or_else(String::new, |constraints| format!(" that {constraints}"));
+            let message = format!("no worker is available for `{}`{constraints}", request.model);
+            history.record_router_rejection(RpcError::new(RpcErrorKind::NotFound, message));
             None
         }
     }
 }
 
-enum Asked {
-    Routed(Box<Routed>),
-    Refused(Fault),
-    /// The shard in whose queue it waited is gone.
-    PlaceLost,
-    /// No shard decides.
-    Nobody,
+enum ShardOutcome {
+    Routed(Box<WorkerAssignment>),
+    Rejected(RpcError),
+    /// The shard failed while the request was queued.
+    QueueEntryLost,
+    /// No shard returned a decision.
+    Unavailable,
 }
 
-async fn ask_shards(inner: &Inner, ask: &RouteRequest, context: &Context) -> Asked {
-    let catalog = inner.view.catalog();
-    let slot = slot_of(ask.session.as_deref(), ask.hashes.first().copied(), catalog.parts_of(&ask.model.name));
-    let mut shards = rank(&ask.model.name, slot, catalog.routers.clone());
-    shards.extend(rank(&ask.model.name, slot, catalog.routers_suspect.clone()));
-    let last_word = |fault: &Fault| match fault.kind {
-        FaultKind::Overloaded | FaultKind::DeadlineExceeded => true,
-        kind => kind == FaultKind::Invalid && fault.param.as_deref() == Some(WISHES),
+async fn query_shards(client: &ClientState, request: &RouteRequest, context: &Context) -> ShardOutcome {
+    let catalog = client.catalog_cache.catalog();
+    let slot = partition_for(request.session.as_deref(), request.hashes.first().copied(), catalog.num_partitions(&request.model.name));
+    let mut shards = rank_routers(&request.model.name, slot, catalog.routers.clone());
+    shards.extend(rank_routers(&request.model.name, slot, catalog.suspect_routers.clone()));
+    let is_terminal = |rejection: &RpcError| match rejection.kind {
+        RpcErrorKind::Overloaded | RpcErrorKind::DeadlineExceeded => true,
+        kind => kind == RpcErrorKind::Invalid && rejection.param.as_deref() == Some(CONSTRAINTS_PARAM),
     };
-    for shard in shards.iter().take(SHARDS_TRIED) {
-        let mut waited = false;
-        match ask_shard(inner, shard, ask, context, &mut waited).await {
-            Ok((reply, line)) => return Asked::Routed(Box::new(routed(inner, reply, Some(line)))),
-            Err(StreamError::Rejected(fault) | StreamError::Failed(fault)) if last_word(&fault) => {
-                return Asked::Refused(fault);
+    for shard in shards.iter().take(MAX_SHARDS_TRIED) {
+        let mut was_queued = false;
+        match query_shard(client, shard, request, context, &mut was_queued).await {
+            Ok((reply, stream)) => return ShardOutcome::Routed(Box::new(new_assignment(client, reply, Some(stream)))),
+            Err(StreamError::Rejected(rejection) | StreamError::Failed(rejection)) if is_terminal(&rejection) => {
+                return ShardOutcome::Rejected(rejection);
             }
             Err(error) => {
-                tracing::debug!(%shard, %error, request = %ask.request, "router shard gave no decision");
-                if waited {
-                    return Asked::PlaceLost;
+                tracing::debug!(%shard, %error, request = %request.request, "route request to shard failed");
+                if was_queued {
+                    return ShardOutcome::QueueEntryLost;
                 }
             }
         }
     }
-    Asked::Nobody
+    ShardOutcome::Unavailable
 }
 
-async fn ask_shard(
-    inner: &Inner,
+async fn query_shard(
+    client: &ClientState,
     shard: &NodeId,
-    ask: &RouteRequest,
+    request: &RouteRequest,
     context: &Context,
-    waited: &mut bool,
-) -> Result<(RouteReply, Line), StreamError> {
-    let mesh = inner.view.mesh();
-    let unreadable = |error: &dyn std::fmt::Display| StreamError::Broken(format!("not understood: {error}"));
+    was_queued: &mut bool,
+) -> Result<(RouteReply, RouteStream), StreamError> {
+    let mesh = client.catalog_cache.mesh();
+    let codec_error = |error: &dyn std::fmt::Display| StreamError::Broken(format!("invalid route message: {error}"));
     let snapshot = mesh.snapshot();
     let node = snapshot.node(shard).ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
-    let body: Bytes = rmp_serde::to_vec(ask).map_err(|error| unreadable(&error))?.into();
+    let body: Bytes = rmp_serde::to_vec(request).map_err(|error| codec_error(&error))?.into();
     let endpoint = endpoints::router_route();
     let opening = mesh.open(shard, node.record.incarnation, &endpoint, context.clone(), body);
-    let opened = timeout(SHARD_MAX, opening).await.map_err(|_| StreamError::Deadline)?;
-    let Opened { mut reply, tx, rx } = opened?;
-    let mut line = Line { tx: Some(tx), rx };
+    let opened = timeout(SHARD_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)?;
+    let OpenedStream { mut reply, tx, rx } = opened?;
+    let mut stream = RouteStream { tx: Some(tx), rx };
     if reply.is_empty() {
-        *waited = true;
-        reply = line.turn().await?;
+        *was_queued = true;
+        reply = stream.wait_for_reply().await?;
     }
-    let reply = rmp_serde::from_slice(&reply).map_err(|error| unreadable(&error))?;
-    Ok((reply, line))
+    let reply = rmp_serde::from_slice(&reply).map_err(|error| codec_error(&error))?;
+    Ok((reply, stream))
 }
 
-/// The choice without a shard: two drawn at random, the less loaded one, suspects only when there is nobody else.
-fn choose(inner: &Inner, catalog: &Catalog, ask: &RouteRequest) -> Option<RouteReply> {
-    let model = catalog.models.get(&ask.model)?;
-    let may =
-        |worker: &&CatalogWorker| !ask.exclude.contains(&worker.id) && ask.wishes.allow(&worker.id, &worker.labels);
-    let left = || model.workers.iter().filter(may);
-    let mut workers: Vec<&CatalogWorker> = left().filter(|worker| !worker.suspect).collect();
+/// Fallback routing by power of two choices. Suspect workers and those with open breakers are a
+/// last resort.
+fn route_locally(client: &ClientState, catalog: &Catalog, request: &RouteRequest) -> Option<RouteReply> {
+    let model = catalog.models.get(&request.model)?;
+    let is_eligible =
+        |worker: &&CatalogWorker| !request.exclude.contains(&worker.id) && request.constraints.allows(&worker.id, &worker.labels);
+    let eligible = || model.workers.iter().filter(is_eligible);
+    let mut workers: Vec<&CatalogWorker> = eligible().filter(|worker| !worker.suspect).collect();
     if workers.is_empty() {
-        workers = left().collect();
+        workers = eligible().collect();
     }
-    let works = |worker: &&CatalogWorker| inner.failures.allows(&worker.id, worker.incarnation);
-    if workers.iter().any(works) {
-        workers.retain(works);
+    let breaker_allows = |worker: &&CatalogWorker| client.failures.allows(&worker.id, worker.incarnation);
+    if workers.iter().any(breaker_allows) {
+        workers.retain(breaker_allows);
     }
-    if ask.best_effort {
+    if request.best_effort {
         workers.retain(|worker| {
-            inner.own.get(&(worker.id.clone(), worker.incarnation)) + ask.choices <= best_effort_limit(worker.limits.sequences_max)
+            client.in_flight.get(&(worker.id.clone(), worker.incarnation)) + request.choices <= best_effort_limit(worker.limits.max_num_seqs)
         });
     }
-    let lives = workers.iter().map(|worker| (&worker.id, worker.incarnation));
-    let known = match &inner.knowledge {
-        Some(knowledge) => knowledge.survey(lives, &[]),
+    let incarnations = workers.iter().map(|worker| (&worker.id, worker.incarnation));
+    let statuses = match &client.index {
+        Some(index) => index.worker_statuses(incarnations, &[]),
         None => vec![None; workers.len()],
     };
-    let loads: Vec<u32> = workers.iter().zip(known).map(|(worker, status)| last_load(inner, worker, status)).collect();
+    let loads: Vec<u32> = workers.iter().zip(statuses).map(|(worker, status)| estimate_load(client, worker, status)).collect();
     let chosen = workers.get(PickStrategy::PowerOfTwoChoices(rand::random()).pick(loads.len(), |index| loads[index])?)?;
     let (worker, incarnation) = (chosen.id.clone(), chosen.incarnation);
-    Some(RouteReply { worker, incarnation, hit_blocks: 0, source: None, receipt: None })
+    Some(RouteReply { worker, incarnation, hit_blocks: 0, source: None, record: None })
 }
 
-fn last_load(inner: &Inner, worker: &CatalogWorker, status: Option<WorkerStatus>) -> u32 {
-    let own = inner.own.get(&(worker.id.clone(), worker.incarnation));
+fn estimate_load(client: &ClientState, worker: &CatalogWorker, status: Option<WorkerStatus>) -> u32 {
+    let local = client.in_flight.get(&(worker.id.clone(), worker.incarnation));
     let reported = status.and_then(|status| status.report).map(|(_, report)| report.load);
-    own.max(reported.map_or(0, |load| load.running.saturating_add(load.waiting)))
+    local.max(reported.map_or(0, |load| load.running.saturating_add(load.waiting)))
 }
 
-fn routed(inner: &Inner, reply: RouteReply, reservation: Option<Line>) -> Routed {
-    let RouteReply { worker, incarnation, hit_blocks, source, receipt } = reply;
-    let hold = Hold { reservation, _own: inner.own.track((worker.clone(), incarnation)) };
-    Routed { worker, incarnation, hit_blocks, source, receipt, hold }
+fn new_assignment(client: &ClientState, reply: RouteReply, stream: Option<RouteStream>) -> WorkerAssignment {
+    let RouteReply { worker, incarnation, hit_blocks, source, record } = reply;
+    let reservation = ReservationGuard { stream, _in_flight: client.in_flight.track((worker.clone(), incarnation)) };
+    WorkerAssignment { worker, incarnation, hit_blocks, source, record, reservation }
 }

@@ -1,22 +1,22 @@
 //! State shared by all requests of one client.
 
 use std::sync::Arc;
-use crate::indexer::handle::Knowledge;
-use crate::catalog::cache::View;
-use crate::rate_limit::limiter::Budgets;
-use super::tokenizer_cache::Bundles;
-use super::failure_tracker::Failures;
+use crate::indexer::handle::IndexHandle;
+use crate::catalog::cache::CatalogCache;
+use crate::rate_limit::limiter::RateLimiter;
+use super::tokenizer_cache::TokenizerCache;
+use super::failure_tracker::FailureTracker;
 use starling_balance::InFlightCounts;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
 #[derive(Debug)]
-pub(super) struct Inner {
-    pub(super) view: Arc<View>,
-    /// What this node's indexer knows, when it has one; helps decide while no shard answers.
-    pub(super) knowledge: Option<Arc<Knowledge>>,
-    pub(super) bundles: Bundles,
-    pub(super) own: InFlightCounts<(WorkerId, Incarnation)>,
-    pub(super) failures: Failures,
-    pub(super) budgets: Arc<Budgets>,
+pub(super) struct ClientState {
+    pub(super) catalog_cache: Arc<CatalogCache>,
+    /// The node's KV index, if it runs an indexer. Supplies load reports for fallback routing.
+    pub(super) index: Option<Arc<IndexHandle>>,
+    pub(super) tokenizers: TokenizerCache,
+    pub(super) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
+    pub(super) failures: FailureTracker,
+    pub(super) rate_limiter: Arc<RateLimiter>,
 }

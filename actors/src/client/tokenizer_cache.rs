@@ -1,6 +1,4 @@
-//! Fetches tokenizers over the mesh, once each, and keeps them by digest.
-//!
-//! Called by the client. The bytes are a blob of the mesh; here lies what was decoded. Bounds: [`KEPT_MAX`] bundles.
+//! Fetches tokenizer bundles from the mesh's blob store and caches them by digest.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,54 +11,51 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::catalog::cache::REACH_WAIT;
-use crate::catalog::cache::View;
+use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
+use crate::catalog::cache::CatalogCache;
 use starling_protocol::generate::GenerateError;
 use starling_cluster::blobs::BlobDigest;
 use starling_router::catalog::CatalogModel;
 
-/// Bundles kept.
-const KEPT_MAX: usize = 64;
+const MAX_CACHED_BUNDLES: usize = 64;
 
-/// Longest fetch.
-const FETCH_MAX: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-type Cell = Arc<OnceCell<Arc<TokenizerBundle>>>;
+type BundleCell = Arc<OnceCell<Arc<TokenizerBundle>>>;
 
-/// The bundles known here.
 #[derive(Debug, Default)]
-pub(super) struct Bundles {
-    cells: Mutex<HashMap<String, Cell>>,
+pub(super) struct TokenizerCache {
+    cells: Mutex<HashMap<String, BundleCell>>,
 }
 
-impl Bundles {
-    /// The bundle of a card, fetched when it is not here. Concurrent asks wait for one fetch.
-    pub(super) async fn get(&self, view: &Arc<View>, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
+impl TokenizerCache {
+    /// Returns the model's bundle, fetching it on a miss. Concurrent calls share one fetch.
+    pub(super) async fn get(&self, catalog_cache: &Arc<CatalogCache>, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
         let cell = self.cell(&card.bundle_digest);
-        cell.get_or_try_init(|| fetch(view, card)).await.cloned()
+        cell.get_or_try_init(|| fetch(catalog_cache, card)).await.cloned()
     }
 
-    fn cell(&self, digest: &str) -> Cell {
+    fn cell(&self, digest: &str) -> BundleCell {
         let mut cells = self.cells.lock().unwrap_or_else(PoisonError::into_inner);
-        if cells.len() >= KEPT_MAX && !cells.contains_key(digest) {
-            // Models come and go by the dozen, not by the thousand; fetching one again is cheap.
+        if cells.len() >= MAX_CACHED_BUNDLES && !cells.contains_key(digest) {
+            // Overflow is rare and refetching is cheap, so no eviction policy is needed.
             cells.clear();
         }
         cells.entry(digest.to_owned()).or_default().clone()
     }
 }
 
-/// Fetches the blob that the workers of the model name, and checks that it is what the card promises.
-async fn fetch(view: &Arc<View>, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
+/// Fetches the bundle that the model's workers advertise and verifies its digest against the card.
+async fn fetch(catalog_cache: &Arc<CatalogCache>, card: &ModelCard) -> Result<Arc<TokenizerBundle>, GenerateError> {
     let unavailable = |reason: &dyn std::fmt::Display| {
-        GenerateError::Unavailable(format!("the tokenizer of `{}` cannot be fetched: {reason}", card.id))
+        GenerateError::Unavailable(format!("failed to fetch the tokenizer for `{}`: {reason}", card.id))
     };
-    view.reach(&card.id, Instant::now() + REACH_WAIT).await;
-    let catalog = view.catalog();
-    let holds = |model: &&CatalogModel| model.card.bundle_digest == card.bundle_digest;
-    let blob = catalog.models.values().filter(holds).find_map(|model| model.bundle).map(BlobDigest);
+    catalog_cache.wait_for_model(&card.id, Instant::now() + MODEL_WAIT_TIMEOUT).await;
+    let catalog = catalog_cache.catalog();
+    let has_bundle = |model: &&CatalogModel| model.card.bundle_digest == card.bundle_digest;
+    let blob = catalog.models.values().filter(has_bundle).find_map(|model| model.bundle).map(BlobDigest);
     let blob = blob.ok_or_else(|| unavailable(&"no node serves it"))?;
-    let bytes = view.mesh().blobs().get(blob, FETCH_MAX).await.map_err(|error| unavailable(&error))?;
+    let bytes = catalog_cache.mesh().blobs().get(blob, FETCH_TIMEOUT).await.map_err(|error| unavailable(&error))?;
     let bundle: TokenizerBundle = rmp_serde::from_slice(&bytes).map_err(|error| unavailable(&error))?;
     if bundle.digest() != card.bundle_digest {
         return Err(unavailable(&"its content does not match its digest"));

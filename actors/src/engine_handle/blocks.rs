@@ -1,4 +1,5 @@
-//! The description of an engine's KV pool, and guards that return pinned or reserved blocks to it on drop.
+//! The description of an engine's KV pool, and guards that return pinned or reserved blocks to it
+//! on drop.
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -8,85 +9,85 @@ use starling_engine::backend::BlockSlot;
 use starling_engine::backend::KvMemory;
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
-use starling_kv::pool::ReturnBin;
+use starling_kv::pool::ReleaseQueue;
 
-use super::command::Command;
+use super::command::EngineCommand;
 
-/// Blocks that nobody holds any more, on their way back to the engine.
+/// Released blocks waiting to be returned to the engine's pool.
 #[derive(Debug)]
-pub(crate) struct Returns {
-    bin: ReturnBin,
-    wake: SyncSender<Command>,
+pub(crate) struct BlockReleaser {
+    queue: ReleaseQueue,
+    wake: SyncSender<EngineCommand>,
 }
 
-impl Returns {
-    pub(crate) fn new(wake: SyncSender<Command>) -> Arc<Self> {
-        Arc::new(Self { bin: ReturnBin::default(), wake })
+impl BlockReleaser {
+    pub(crate) fn new(wake: SyncSender<EngineCommand>) -> Arc<Self> {
+        Arc::new(Self { queue: ReleaseQueue::default(), wake })
     }
 
-    /// Gives blocks back at the engine's next turn.
+    /// Queues blocks for release before the next step.
     pub(crate) fn push(&self, slots: &[BlockSlot]) {
-        // A full channel wakes the thread as well; a closed one has no pool any more.
-        self.bin.push(slots, || drop(self.wake.try_send(Command::Wake)));
+        // A full channel also wakes the thread; a closed one means the pool no longer exists.
+        self.queue.push(slots, || drop(self.wake.try_send(EngineCommand::Wake)));
     }
 
-    /// What wakes the thread for news of its engine.
+    /// Returns a callback that wakes the engine thread.
     pub(crate) fn waker(&self) -> Waker {
         let wake = self.wake.clone();
-        // A full channel wakes the thread as well.
-        Arc::new(move || drop(wake.try_send(Command::Wake)))
+        // A full channel also wakes the thread.
+        Arc::new(move || drop(wake.try_send(EngineCommand::Wake)))
     }
 
-    /// All since the last call. Cheap when there are none.
+    /// Drains the queue. Cheap when empty.
     pub(crate) fn take(&self) -> Vec<BlockSlot> {
-        self.bin.take()
+        self.queue.take()
     }
 }
 
-/// Lent or reserved blocks; dropping it gives them back.
+/// Pinned or reserved KV blocks, released on drop.
 #[derive(Debug)]
-pub(crate) struct Blocks {
+pub(crate) struct BlockGuard {
     slots: Vec<BlockSlot>,
-    returns: Arc<Returns>,
+    release_queue: Arc<BlockReleaser>,
 }
 
-impl Blocks {
-    pub(crate) fn new(slots: Vec<BlockSlot>, returns: &Arc<Returns>) -> Self {
-        Self { slots, returns: returns.clone() }
+impl BlockGuard {
+    pub(crate) fn new(slots: Vec<BlockSlot>, release_queue: &Arc<BlockReleaser>) -> Self {
+        Self { slots, release_queue: release_queue.clone() }
     }
 
     pub(crate) fn slots(&self) -> &[BlockSlot] {
         &self.slots
     }
 
-    /// The first so many of them, as a guard of their own.
+    /// Splits off up to `count` leading blocks into a separate guard.
     pub(crate) fn split_front(&mut self, count: usize) -> Self {
         let rest = self.slots.split_off(count.min(self.slots.len()));
-        Self::new(std::mem::replace(&mut self.slots, rest), &self.returns)
+        Self::new(std::mem::replace(&mut self.slots, rest), &self.release_queue)
     }
 
-    /// Hands them to somebody who gives them back otherwise.
-    pub(crate) fn take(mut self) -> Vec<BlockSlot> {
+    /// Disarms the guard. The caller must release the blocks.
+    pub(crate) fn into_slots(mut self) -> Vec<BlockSlot> {
         std::mem::take(&mut self.slots)
     }
 }
 
-impl Drop for Blocks {
+impl Drop for BlockGuard {
     fn drop(&mut self) {
-        self.returns.push(&self.slots);
+        self.release_queue.push(&self.slots);
     }
 }
 
-/// Where a worker's blocks lie, and how.
+/// Memory and layout of a worker's KV pool.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
-    /// Digest of their layout, and of all else that their bytes depend on.
-    pub(crate) layout: u64,
-    /// The layout, as far as its engine says.
-    pub(crate) shape: Option<KvLayout>,
-    /// What their numbers depend on; 0 when that cannot be said.
-    pub(crate) numbers: u64,
+pub(crate) struct KvPoolInfo {
+    /// Digest of the layout and everything else that determines a block's bytes.
+    pub(crate) layout_digest: u64,
+    /// `None` if the engine does not report its layout.
+    pub(crate) kv_layout: Option<KvLayout>,
+    /// Identifies how KV values are computed, regardless of dimension order; 0 if unknown.
+    pub(crate) numerics_digest: u64,
     pub(crate) memory: KvMemory,
-    /// Reads what its engine keeps below the device, when there is a tier.
-    pub(crate) lower: Option<TierReader>,
+    /// Reads offloaded blocks. `None` without offload tiers.
+    pub(crate) tier_reader: Option<TierReader>,
 }

@@ -6,98 +6,94 @@ use bytes::Bytes;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use starling_protocol::worker_events::BucketAsk;
-use starling_protocol::worker_events::Subscribe;
+use starling_protocol::worker_events::ResyncRequest;
+use starling_protocol::worker_events::SubscribeRequest;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-use super::blocks::Blocks;
-use super::migration::Leaving;
-use super::migration::TakenOver;
+use super::blocks::BlockGuard;
+use super::migration::OutboundMigration;
+use super::migration::InboundMigration;
 use super::request::RequestKey;
 use super::request::Submission;
 
-/// Commands that wait for the engine thread; it takes all of them between two steps.
-pub(crate) const COMMANDS_MAX: usize = 1_024;
+/// Capacity of the command channel, which is drained between steps.
+pub(crate) const MAX_QUEUED_COMMANDS: usize = 1_024;
 
-/// A subscriber and its queue.
-pub(crate) type Subscribed = (SubscriberId, mpsc::Receiver<Bytes>);
+pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
 
-/// What the engine thread is told.
 #[derive(Debug)]
-pub(crate) enum Command {
-    /// Queue a request.
+pub(crate) enum EngineCommand {
+    /// Queues a request.
     Submit(Box<Submission>),
-    /// Send events from now on, after an inventory.
-    Subscribe(Subscribe, oneshot::Sender<Option<Subscribed>>),
-    /// Tell a subscriber what is in some buckets of a cache.
-    Buckets(SubscriberId, BucketAsk),
-    /// Lend blocks of a chain, those that are here and those that become ready.
-    Lend(Box<Watch>),
-    /// Pin what is here of a chain, and reserve room for the rest.
-    Room(Box<RoomAsk>),
-    /// Take blocks that came from elsewhere, then go on.
-    Arrived(Box<Arrived>),
-    /// Lend the blocks of a live request until it is handed over.
-    Leave(Box<Leaving>),
-    /// Go on with a request that was handed over elsewhere.
-    TakeOver(Box<TakenOver>),
-    /// Look at the cancels, at the returned blocks and at the stop flag.
+    /// Subscribes to KV events, starting with a replay or a cache snapshot.
+    Subscribe(SubscribeRequest, oneshot::Sender<Option<SubscriberChannel>>),
+    /// Sends a subscriber the block hashes in the requested digest buckets.
+    ResyncBuckets(SubscriberId, ResyncRequest),
+    /// Pins the blocks of a prefix as they become available.
+    PinPrefix(Box<PrefixWatch>),
+    /// Pins the cached part of a prefix and reserves blocks for the rest.
+    ReserveBlocks(Box<ReserveRequest>),
+    /// Adds transferred blocks to the prefix cache, then optionally queues a request.
+    ImportBlocks(Box<BlockImport>),
+    /// Starts migrating a running sequence to another worker.
+    MigrateOut(Box<OutboundMigration>),
+    /// Resumes a request migrated from another worker.
+    MigrateIn(Box<InboundMigration>),
+    /// Wakes the thread to check cancellations, released blocks and the stop flag.
     Wake,
 }
 
-/// One subscriber of one worker.
+/// Identifies a KV event subscriber within a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SubscriberId(pub(crate) u64);
 
-/// A chain whose blocks are lent as they become ready.
+/// A prefix whose blocks are pinned for transfer as they become available.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    /// Of the full blocks of `tokens` that are wanted.
+pub(crate) struct PrefixWatch {
+    /// Hashes of the requested full blocks of `tokens`.
     pub(crate) hashes: Vec<BlockHash>,
     pub(crate) tokens: Arc<[TokenId]>,
-    /// The request that computes them; without one only what is here is lent.
-    pub(crate) work: Option<RequestKey>,
-    /// Holds a message for each block.
-    pub(crate) lent: mpsc::Sender<Lent>,
-    /// Blocks lent so far.
-    pub(crate) count: usize,
+    /// The request that computes the blocks. If `None`, only cached blocks are pinned.
+    pub(crate) prefill: Option<RequestKey>,
+    /// Has capacity for one message per block.
+    pub(crate) pinned_tx: mpsc::Sender<PinnedBlocks>,
+    pub(crate) num_pinned: usize,
 }
 
-/// The next blocks of a chain.
+/// The next blocks of a watched prefix.
 #[derive(Debug)]
-pub(crate) struct Lent {
-    pub(crate) pins: Blocks,
-    /// No more will come.
-    pub(crate) sealed: bool,
+pub(crate) struct PinnedBlocks {
+    pub(crate) pins: BlockGuard,
+    pub(crate) is_last: bool,
 }
 
-/// A chain of which a part is to come from elsewhere.
+/// Requests destination blocks for the uncached part of a prefix.
 #[derive(Debug)]
-pub(crate) struct RoomAsk {
+pub(crate) struct ReserveRequest {
     pub(crate) hashes: Vec<BlockHash>,
     pub(crate) tokens: Arc<[TokenId]>,
-    /// Room beside that of the chain.
+    /// Number of blocks to reserve beyond the prefix.
     pub(crate) extra: usize,
-    pub(crate) reply: oneshot::Sender<Option<Room>>,
+    pub(crate) reply: oneshot::Sender<Option<BlockReservation>>,
 }
 
-/// What is here of it, pinned, and room for the rest.
+/// The pinned, cached part of a prefix and the blocks reserved for the rest.
 #[derive(Debug)]
-pub(crate) struct Room {
-    pub(crate) here: Blocks,
-    pub(crate) room: Blocks,
+pub(crate) struct BlockReservation {
+    pub(crate) cached: BlockGuard,
+    pub(crate) reserved: BlockGuard,
 }
 
-/// Blocks that came from elsewhere, and what to do then.
+/// Transferred blocks to add to the prefix cache, and an optional request to submit afterwards.
 #[derive(Debug)]
-pub(crate) struct Arrived {
-    /// Those before them.
-    pub(crate) here: Option<Blocks>,
-    /// Place of the first one in the chain of `tokens`.
-    pub(crate) first: usize,
-    pub(crate) ready: Option<Blocks>,
+pub(crate) struct BlockImport {
+    /// Locally cached blocks that precede `received`.
+    pub(crate) cached: Option<BlockGuard>,
+    /// Index of the first received block in the sequence.
+    pub(crate) first_block: usize,
+    pub(crate) received: Option<BlockGuard>,
     pub(crate) seed: HashSeed,
     pub(crate) tokens: Arc<[TokenId]>,
-    pub(crate) then: Option<Box<Submission>>,
+    pub(crate) submission: Option<Box<Submission>>,
 }

@@ -1,7 +1,7 @@
-//! State shared between a worker's tasks and its engine thread: commands, cancellations, returned blocks, watchdog, load.
+//! State shared between a worker's tasks and its engine thread.
 //!
-//! The command channel is bounded; a cancel never needs room in it, since it is a mark beside the channel and
-//! a live request is marked at most once. Built by the worker actor for each of its lives.
+//! Cancellations bypass the bounded command channel, so they cannot be rejected. Their queue holds
+//! at most one entry per request.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -13,104 +13,105 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
 
-use starling_cluster::supervision::Tasks;
+use starling_cluster::supervision::TaskSpawner;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
-use starling_kv::offload::TierStats;
+use starling_kv::offload::OffloadStats;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-use super::blocks::Returns;
-use super::command::Command;
-use super::command::Room;
-use super::command::RoomAsk;
-use super::migration::Arrivals;
-use super::migration::Lives;
+use super::blocks::BlockReleaser;
+use super::command::EngineCommand;
+use super::command::BlockReservation;
+use super::command::ReserveRequest;
+use super::migration::PendingMigrations;
+use super::migration::ActiveRequests;
 use super::request::RequestKey;
 use super::watchdog::Watchdog;
 
-/// The face of a living worker.
+/// Handle to a running engine. Each worker restart creates a new one.
 #[derive(Debug)]
-pub(crate) struct Port {
-    pub(crate) commands: SyncSender<Command>,
-    pub(crate) cancels: Arc<Cancels>,
+pub(crate) struct EngineHandle {
+    pub(crate) commands: SyncSender<EngineCommand>,
+    pub(crate) cancels: Arc<CancelQueue>,
     pub(crate) load: watch::Receiver<LoadReport>,
-    /// The tiers below its device, as of its last step; `None` without any.
-    pub(crate) tiers: watch::Receiver<Option<TierStats>>,
+    /// Offload tier statistics as of the last step; `None` without offloading.
+    pub(crate) tier_stats: watch::Receiver<Option<OffloadStats>>,
     pub(crate) watchdog: Arc<Watchdog>,
     /// Set when the engine is built.
     pub(crate) limits: Arc<OnceLock<EngineLimits>>,
-    pub(crate) returns: Arc<Returns>,
+    pub(crate) release_queue: Arc<BlockReleaser>,
     /// Requests that are migrating to this engine.
-    pub(crate) arrivals: Arc<Arrivals>,
+    pub(crate) pending_migrations: Arc<PendingMigrations>,
     /// Runs the streams; owned by the actor.
-    pub(crate) tasks: Tasks,
+    pub(crate) tasks: TaskSpawner,
     pub(crate) next_key: AtomicU64,
-    /// The requests that may leave.
-    pub(crate) lives: Arc<Lives>,
+    /// Requests eligible for migration.
+    pub(crate) active_requests: Arc<ActiveRequests>,
 }
 
-impl Port {
+impl EngineHandle {
     /// Pins the cached prefix of `hashes` and reserves blocks for the remainder plus `extra`.
     ///
-    /// Returns `None` if the pool has too few free blocks, and an error if the engine is overloaded or has stopped.
+    /// Returns `None` if the pool has too few free blocks, and an error if the engine is overloaded
+    /// or has stopped.
     pub(crate) async fn reserve_blocks(
         &self,
         hashes: Vec<BlockHash>,
         tokens: Arc<[TokenId]>,
         extra: usize,
-    ) -> Result<Option<Room>, oneshot::error::RecvError> {
+    ) -> Result<Option<BlockReservation>, oneshot::error::RecvError> {
         let (reply, response) = oneshot::channel();
         // A rejected command drops `reply`, which fails the receiver.
-        self.commands.try_send(Command::Room(Box::new(RoomAsk { hashes, tokens, extra, reply }))).ok();
+        self.commands.try_send(EngineCommand::ReserveBlocks(Box::new(ReserveRequest { hashes, tokens, extra, reply }))).ok();
         response.await
     }
 
-    /// A key no other request of this life has.
-    pub(crate) fn key(&self) -> RequestKey {
+    /// Returns a key that is unique within this engine epoch.
+    pub(crate) fn allocate_key(&self) -> RequestKey {
         RequestKey(self.next_key.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// Requests that nobody waits for any more.
+/// Canceled requests that the engine thread has yet to abort.
 #[derive(Debug, Default)]
-pub(crate) struct Cancels {
-    marked: Mutex<Vec<RequestKey>>,
-    any: AtomicBool,
+pub(crate) struct CancelQueue {
+    keys: Mutex<Vec<RequestKey>>,
+    non_empty: AtomicBool,
 }
 
-impl Cancels {
-    fn mark(&self, key: RequestKey) {
+impl CancelQueue {
+    fn push(&self, key: RequestKey) {
         self.lock().push(key);
-        self.any.store(true, Ordering::Release);
+        self.non_empty.store(true, Ordering::Release);
     }
 
-    /// All marks since the last call. Cheap when there are none.
+    /// Drains the queue. Cheap when empty.
     pub(crate) fn take(&self) -> Vec<RequestKey> {
-        if self.any.swap(false, Ordering::Acquire) { std::mem::take(&mut *self.lock()) } else { Vec::new() }
+        if self.non_empty.swap(false, Ordering::Acquire) { std::mem::take(&mut *self.lock()) } else { Vec::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<RequestKey>> {
-        self.marked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Cancels a request when dropped, unless it ended.
+/// Cancels an unfinished request on drop.
 #[derive(Debug)]
 pub(crate) struct CancelGuard {
-    pub(crate) port: Arc<Port>,
+    pub(crate) engine: Arc<EngineHandle>,
     pub(crate) key: RequestKey,
-    pub(crate) ended: bool,
+    pub(crate) finished: bool,
 }
 
 impl Drop for CancelGuard {
     fn drop(&mut self) {
-        if !self.ended {
-            self.port.cancels.mark(self.key);
+        if !self.finished {
+            self.engine.cancels.push(self.key);
             // A full channel wakes the thread as well; a closed one has nothing left to cancel.
-            self.port.commands.try_send(Command::Wake).ok();
+            self.engine.commands.try_send(EngineCommand::Wake).ok();
         }
     }
 }
@@ -120,11 +121,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_taken_once() {
-        let cancels = Cancels::default();
+    fn take_drains_the_cancel_queue() {
+        let cancels = CancelQueue::default();
         assert!(cancels.take().is_empty());
-        cancels.mark(RequestKey(3));
-        cancels.mark(RequestKey(4));
+        cancels.push(RequestKey(3));
+        cancels.push(RequestKey(4));
         assert_eq!(cancels.take(), [RequestKey(3), RequestKey(4)]);
         assert!(cancels.take().is_empty());
     }

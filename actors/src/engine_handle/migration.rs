@@ -14,159 +14,159 @@ use starling_ids::RequestId;
 use starling_ids::TokenId;
 use tokio::sync::mpsc;
 
-use super::blocks::Blocks;
+use super::blocks::BlockGuard;
 use super::request::RequestKey;
 use super::request::Submission;
 
-/// The live requests of one life of a worker by what others call them.
+/// Maps cluster-wide request and attempt IDs to this engine's request keys.
 #[derive(Debug, Default)]
-pub(crate) struct Lives(Mutex<HashMap<(RequestId, AttemptId), RequestKey>>);
+pub(crate) struct ActiveRequests(Mutex<HashMap<(RequestId, AttemptId), RequestKey>>);
 
-impl Lives {
+impl ActiveRequests {
     fn lock(&self) -> MutexGuard<'_, HashMap<(RequestId, AttemptId), RequestKey>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enters one until the entry is dropped.
-    pub(crate) fn enter(self: &Arc<Self>, request: RequestId, attempt: AttemptId, key: RequestKey) -> LiveEntry {
-        let name = (request, attempt);
-        self.lock().insert(name, key);
-        LiveEntry { lives: self.clone(), name, key }
+    /// Registers a request until the returned guard is dropped.
+    pub(crate) fn register(self: &Arc<Self>, request: RequestId, attempt: AttemptId, key: RequestKey) -> ActiveRequestGuard {
+        let id = (request, attempt);
+        self.lock().insert(id, key);
+        ActiveRequestGuard { active_requests: self.clone(), id, key }
     }
 
-    /// Which one is meant.
     pub(crate) fn find(&self, request: RequestId, attempt: AttemptId) -> Option<RequestKey> {
         self.lock().get(&(request, attempt)).copied()
     }
 }
 
-/// Strikes a request out when dropped.
+/// Unregisters a request on drop.
 #[derive(Debug)]
-pub(crate) struct LiveEntry {
-    lives: Arc<Lives>,
-    name: (RequestId, AttemptId),
+pub(crate) struct ActiveRequestGuard {
+    active_requests: Arc<ActiveRequests>,
+    id: (RequestId, AttemptId),
     key: RequestKey,
 }
 
-impl Drop for LiveEntry {
+impl Drop for ActiveRequestGuard {
     fn drop(&mut self) {
-        let mut lives = self.lives.lock();
-        if lives.get(&self.name) == Some(&self.key) {
-            lives.remove(&self.name);
+        let mut active_requests = self.active_requests.lock();
+        if active_requests.get(&self.id) == Some(&self.key) {
+            active_requests.remove(&self.id);
         }
     }
 }
 
-/// A request whose blocks are lent until it is handed over.
+/// A sequence migrating to another worker. Its blocks are pinned as they fill, until cutover.
 #[derive(Debug)]
-pub(crate) struct Leaving {
+pub(crate) struct OutboundMigration {
     pub(crate) key: RequestKey,
-    /// Which answer of it.
     pub(crate) choice: u32,
-    /// Leading blocks that the taker has: its own first, then those lent.
-    pub(crate) count: usize,
-    /// Blocks that the taker has room for; a request that would outgrow it is handed over first.
-    pub(crate) room: usize,
-    /// The taker has what was lent first: hand over at the next chance. `None` for one that was begun here for its taker: it
-    /// is handed over with its first token.
-    pub(crate) cut: Option<Arc<AtomicBool>>,
-    /// Holds a message for each block, and two.
-    pub(crate) lent: mpsc::Sender<LentLive>,
-    /// What was full at the beginning is lent.
-    pub(crate) begun: bool,
+    /// Index of the first block that is neither cached on the target nor pinned for it.
+    pub(crate) next_block: usize,
+    /// Blocks available on the target. Cutover happens before the sequence exceeds them.
+    pub(crate) max_blocks: usize,
+    /// Set when the target has received the initial blocks and requests cutover. `None` for
+    /// disaggregated prefill, which cuts over after the first token.
+    pub(crate) cutover: Option<Arc<AtomicBool>>,
+    /// Has capacity for one message per block, plus two.
+    pub(crate) updates: mpsc::Sender<MigrationUpdate>,
+    /// Whether the initial blocks have been sent.
+    pub(crate) started: bool,
 }
 
-/// News of a request that leaves.
+/// Progress of an outbound migration, reported by the engine thread.
 #[derive(Debug)]
-pub(crate) enum LentLive {
-    /// Its next full blocks; with `first`, all that were full when this began.
-    Full { pins: Blocks, first: bool },
-    /// The rest of its blocks; it has ended here.
-    Last {
-        pins: Blocks,
+pub(crate) enum MigrationUpdate {
+    /// Newly filled blocks. The `initial` update holds those that were full when migration started.
+    FullBlocks { pins: BlockGuard, initial: bool },
+    /// The sequence has stopped on this worker; `pins` holds its remaining blocks.
+    Cutover {
+        pins: BlockGuard,
         tokens: Vec<TokenId>,
-        computed: usize,
-        /// When its last step here ended.
-        left: Instant,
+        num_computed_tokens: usize,
+        /// End of the sequence's last step on this worker.
+        paused_at: Instant,
     },
-    /// This answer ended here by itself, while others of its request go on.
-    Over,
+    /// This choice finished before cutover; other choices are still running.
+    Finished,
 }
 
-/// The blocks of one answer that comes.
+/// The KV blocks of one migrated sequence.
 #[derive(Debug)]
-pub(crate) struct Luggage {
-    /// Its first blocks, which were here.
-    pub(crate) here: Blocks,
-    /// Those that came.
-    pub(crate) ready: Option<Blocks>,
-    /// So many of its tokens lie in them.
-    pub(crate) computed: usize,
+pub(crate) struct MigratedBlocks {
+    /// Leading blocks that were already cached locally.
+    pub(crate) cached: BlockGuard,
+    /// Blocks transferred from the source.
+    pub(crate) received: Option<BlockGuard>,
+    /// Number of tokens whose KV the source had computed.
+    pub(crate) num_computed_tokens: usize,
 }
 
-/// A request that comes from another worker.
+/// A migrated request that is ready to resume on this worker.
 #[derive(Debug)]
-pub(crate) struct TakenOver {
+pub(crate) struct InboundMigration {
     pub(crate) submission: Submission,
-    /// What each of its answers brings, in their order.
-    pub(crate) luggage: Vec<Luggage>,
-    /// When it ended there, by this clock, at the earliest; not told of one that was only begun there.
-    pub(crate) paused: Option<Instant>,
-    /// It is expected until these are dropped.
-    pub(crate) coming: Vec<Coming>,
+    /// One entry per choice of `submission`, in order.
+    pub(crate) migrated_blocks: Vec<MigratedBlocks>,
+    /// Lower bound, on the local clock, of when the source stopped the request. `None` for
+    /// disaggregated prefill.
+    pub(crate) paused_at: Option<Instant>,
+    /// Keeps the migration pending until the engine thread handles it.
+    pub(crate) pending: Vec<PendingMigrationGuard>,
 }
 
-/// Running requests on their way to this worker.
+/// Inbound migrations in cutover. The engine briefly delays its next step so that they can join the
+/// batch.
 #[derive(Debug, Default)]
-pub(crate) struct Arrivals(Mutex<Expected>);
+pub(crate) struct PendingMigrations(Mutex<PendingState>);
 
 #[derive(Debug, Default)]
-struct Expected {
-    /// Told to leave their worker, and not here yet.
-    coming: usize,
-    /// Since when one of them runs nowhere.
-    since: Option<Instant>,
+struct PendingState {
+    /// Sequences that have started cutover but not yet resumed.
+    count: usize,
+    /// When the first of them was reported stopped on its source.
+    paused_since: Option<Instant>,
 }
 
-impl Arrivals {
-    fn lock(&self) -> MutexGuard<'_, Expected> {
+impl PendingMigrations {
+    fn lock(&self) -> MutexGuard<'_, PendingState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Until when the next step waits for them, if any runs nowhere.
-    pub(crate) fn until(&self, patience: Duration) -> Option<Instant> {
-        let mut expected = self.lock();
-        if expected.coming == 0 {
-            expected.since = None;
+    /// Returns when the next step should stop waiting, or `None` if no sequence is paused.
+    pub(crate) fn deadline(&self, timeout: Duration) -> Option<Instant> {
+        let mut state = self.lock();
+        if state.count == 0 {
+            state.paused_since = None;
         }
-        expected.since.map(|since| since + patience)
+        state.paused_since.map(|paused_since| paused_since + timeout)
     }
 
-    /// The step waits no longer, until another one has left its worker.
-    pub(crate) fn lapse(&self) {
-        self.lock().since = None;
+    /// Stops delaying steps until another sequence pauses.
+    pub(crate) fn clear_deadline(&self) {
+        self.lock().paused_since = None;
     }
 }
 
-/// One of them, from the word that it shall leave until it is here or given up.
+/// Counts a migration as pending from its cutover request until it resumes or fails.
 #[derive(Debug)]
-pub(crate) struct Coming(Arc<Arrivals>);
+pub(crate) struct PendingMigrationGuard(Arc<PendingMigrations>);
 
-impl Coming {
-    pub(crate) fn new(arrivals: &Arc<Arrivals>) -> Self {
-        arrivals.lock().coming += 1;
-        Self(arrivals.clone())
+impl PendingMigrationGuard {
+    pub(crate) fn new(pending_migrations: &Arc<PendingMigrations>) -> Self {
+        pending_migrations.lock().count += 1;
+        Self(pending_migrations.clone())
     }
 
-    /// It has left its worker.
-    pub(crate) fn left(&self) {
-        self.0.lock().since.get_or_insert_with(Instant::now);
+    /// Records that the source has stopped the sequence.
+    pub(crate) fn mark_paused(&self) {
+        self.0.lock().paused_since.get_or_insert_with(Instant::now);
     }
 }
 
-impl Drop for Coming {
+impl Drop for PendingMigrationGuard {
     fn drop(&mut self) {
-        let mut expected = self.0.lock();
-        expected.coming = expected.coming.saturating_sub(1);
+        let mut state = self.0.lock();
+        state.count = state.count.saturating_sub(1);
     }
 }

@@ -1,5 +1,5 @@
-//! The interface between async tasks and an engine thread: a bounded command channel, and guards that release
-//! requests and KV blocks on drop.
+//! The interface between async tasks and an engine thread: a bounded command channel, and guards
+//! that release requests and KV blocks on drop.
 
 pub(crate) mod migration;
 pub(crate) mod command;

@@ -3,61 +3,61 @@
 use std::hash::Hash;
 use std::sync::Arc;
 
-use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::RpcError;
 use starling_engine::SubmitError;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-/// A request at one worker; chosen by the worker, never used twice.
+/// Worker-local request ID, unique within an engine epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct RequestKey(pub(crate) u64);
 
-/// What the engine thread hands to a request's stream.
+/// An output for a request's response stream.
 #[derive(Debug)]
-pub(crate) enum Delivery {
-    /// News of one answer.
+pub(crate) enum RequestOutput {
+    /// New tokens or the finish reason of one choice.
     Frame(GenerateFrame),
-    /// Every answer has ended.
+    /// All choices have finished.
     End,
-    /// The engine failed on the request.
-    Fail(Fault),
-    /// It goes on at another worker; nothing more comes from here.
-    Moved,
-    /// It came from another worker; its next token is the so-manieth.
-    From(u32),
+    /// The request failed.
+    Fail(RpcError),
+    /// The request migrated to another worker; no further output follows.
+    MigratedOut,
+    /// The request migrated to this worker after generating this many output tokens.
+    MigratedIn(u32),
 }
 
-/// One request on its way into the engine.
+/// A request submitted to the engine thread.
 #[derive(Debug)]
 pub(crate) struct Submission {
     pub(crate) key: RequestKey,
     pub(crate) hash_seed: HashSeed,
-    /// One for each answer that is wanted here.
-    pub(crate) answers: Vec<AnswerStart>,
+    /// The unfinished choices.
+    pub(crate) choices: Vec<ChoiceInput>,
     pub(crate) sampling: SamplingParams,
     pub(crate) stop: StopParams,
     pub(crate) logprobs: Option<u8>,
-    pub(crate) guide: Option<Guide>,
+    pub(crate) structured_output: Option<StructuredOutput>,
     pub(crate) priority: i32,
-    /// Holds every frame that the request's budget allows, so the engine thread never waits for it.
-    pub(crate) outbox: mpsc::Sender<Delivery>,
-    /// Its number among the requests taken, or why it was not.
-    pub(crate) verdict: oneshot::Sender<Result<u64, SubmitError>>,
+    /// Sized for the request's maximum output, so the engine thread never blocks.
+    pub(crate) outbox: mpsc::Sender<RequestOutput>,
+    /// Receives the admission sequence number or the rejection reason.
+    pub(crate) admission: oneshot::Sender<Result<u64, SubmitError>>,
 }
 
-/// Where one answer begins.
+/// Initial state of one choice of a request.
 #[derive(Debug)]
-pub(crate) struct AnswerStart {
-    /// Its number in the request.
+pub(crate) struct ChoiceInput {
+    /// Choice index.
     pub(crate) choice: u32,
-    /// The prompt, and what the answer has said elsewhere.
+    /// The prompt followed by any output generated on other workers.
     pub(crate) tokens: Arc<[TokenId]>,
-    /// How many of them it has said.
-    pub(crate) answered: u32,
+    /// Number of trailing `tokens` that are output.
+    pub(crate) num_output_tokens: u32,
 }

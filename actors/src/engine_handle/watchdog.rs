@@ -10,20 +10,20 @@ use starling_engine::stall::CHECK_INTERVAL;
 use starling_engine::stall::Heartbeat;
 use starling_engine::stall::StallTimer;
 
-use super::command::Command;
+use super::command::EngineCommand;
 
 /// Progress of one engine thread.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     pub(crate) heartbeat: Heartbeat,
-    silence_ms: AtomicU64,
+    ms_since_progress: AtomicU64,
     stalled: AtomicBool,
 }
 
 impl Watchdog {
     /// Returns the time since the engine last made progress.
-    pub(crate) fn silence(&self) -> Duration {
-        Duration::from_millis(self.silence_ms.load(Ordering::Relaxed))
+    pub(crate) fn time_since_progress(&self) -> Duration {
+        Duration::from_millis(self.ms_since_progress.load(Ordering::Relaxed))
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
@@ -31,7 +31,7 @@ impl Watchdog {
     }
 
     /// Resolves when the engine has made no progress for `timeout`.
-    pub(crate) async fn wait_for_stall(&self, timeout: Duration, commands: &SyncSender<Command>) {
+    pub(crate) async fn wait_for_stall(&self, timeout: Duration, commands: &SyncSender<EngineCommand>) {
         let mut timer = StallTimer::default();
         let mut previous = 0;
         while !timer.exceeds(timeout) {
@@ -42,13 +42,14 @@ impl Watchdog {
                 timer.reset();
             } else {
                 if timer.silence().is_zero() {
-                    // An idle thread responds by running an empty step. A full channel also wakes the thread.
-                    commands.try_send(Command::Wake).ok();
+                    // An idle thread responds by running an empty step. A full channel also wakes
+                    // the thread.
+                    commands.try_send(EngineCommand::Wake).ok();
                 }
                 timer.tick(Duration::ZERO);
             }
             previous = count;
-            self.silence_ms.store(u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+            self.ms_since_progress.store(u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
         }
         self.stalled.store(true, Ordering::Relaxed);
     }

@@ -1,8 +1,8 @@
-//! What a worker that tells nothing of its blocks may hold: the prompts that were given to it, for a while.
+//! Estimates the cache contents of a worker that publishes no KV events from the prompts routed to
+//! it.
 //!
-//! Kept by [`super::writer`], one for each such worker; what it names goes into the prefix index like events. A prompt's
-//! blocks are new again whenever they are used; the end of a prompt goes before its beginning, as in an engine's own cache.
-//! Pure: time is an argument. Bounds: the blocks of the worker's pool; those used longest ago make way.
+//! The estimate is an LRU set with a TTL, bounded by the worker's block pool. As in an engine's
+//! prefix cache, a prompt's last blocks are evicted first.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -10,58 +10,57 @@ use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-/// How long a prompt is believed to be kept after its last use.
-pub(super) const GUESS_MAX: Duration = Duration::from_secs(120);
+/// How long a block is assumed to stay cached after its last use.
+pub(super) const APPROX_TTL: Duration = Duration::from_secs(120);
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Guesses {
-    /// Until when a block is believed to be there.
-    until: HashMap<BlockHash, Duration>,
-    /// In the order of those times; entries that were used again since are passed over.
-    order: VecDeque<(Duration, BlockHash)>,
+pub(super) struct ApproxIndex {
+    expiries: HashMap<BlockHash, Duration>,
+    /// Ordered by expiry. Entries superseded by a later use are skipped lazily.
+    expiry_queue: VecDeque<(Duration, BlockHash)>,
 }
 
-impl Guesses {
-    /// A prompt was given to it; which blocks must have made way in a pool of so many.
-    pub(super) fn expect(&mut self, chain: &[BlockHash], blocks_max: usize, now: Duration) -> Vec<BlockHash> {
-        let until = now + GUESS_MAX;
+impl ApproxIndex {
+    /// Inserts or refreshes a prompt's blocks and returns those evicted to stay within
+    /// `max_blocks`.
+    pub(super) fn insert(&mut self, chain: &[BlockHash], max_blocks: usize, now: Duration) -> Vec<BlockHash> {
+        let expires_at = now + APPROX_TTL;
         for hash in chain.iter().rev() {
-            self.until.insert(*hash, until);
-            self.order.push_back((until, *hash));
+            self.expiries.insert(*hash, expires_at);
+            self.expiry_queue.push_back((expires_at, *hash));
         }
-        let mut gone = Vec::new();
-        while self.until.len() > blocks_max.max(1)
-            && let Some((due, hash)) = self.order.pop_front()
+        let mut removed = Vec::new();
+        while self.expiries.len() > max_blocks.max(1)
+            && let Some((expiry, hash)) = self.expiry_queue.pop_front()
         {
-            self.drop_if(due, hash, &mut gone);
+            self.remove_if_current(expiry, hash, &mut removed);
         }
-        if self.order.len() > 2 * self.until.len() + 1_024 {
-            let Self { until, order } = self;
-            order.retain(|(due, hash)| until.get(hash) == Some(due));
+        if self.expiry_queue.len() > 2 * self.expiries.len() + 1_024 {
+            let Self { expiries, expiry_queue } = self;
+            expiry_queue.retain(|(expiry, hash)| expiries.get(hash) == Some(expiry));
         }
-        gone
+        removed
     }
 
-    /// Blocks that are too old to be believed in.
+    /// Removes and returns the expired blocks.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<BlockHash> {
-        let mut gone = Vec::new();
-        while let Some((due, hash)) = self.order.front().copied().filter(|(due, _)| *due <= now) {
-            self.order.pop_front();
-            self.drop_if(due, hash, &mut gone);
+        let mut removed = Vec::new();
+        while let Some((expiry, hash)) = self.expiry_queue.front().copied().filter(|(expiry, _)| *expiry <= now) {
+            self.expiry_queue.pop_front();
+            self.remove_if_current(expiry, hash, &mut removed);
         }
-        gone
+        removed
     }
 
     /// Returns a lower bound on the time at which the next block expires.
     pub(super) fn next_expiry(&self) -> Option<Duration> {
-        self.order.front().map(|(expiry, _)| *expiry)
+        self.expiry_queue.front().map(|(expiry, _)| *expiry)
     }
 
-    fn drop_if(&mut self, due: Duration, hash: BlockHash, gone: &mut Vec<BlockHash>) {
-        if self.until.get(&hash) == Some(&due) {
-            self.until.remove(&hash);
-            gone.push(hash);
+    fn remove_if_current(&mut self, expiry: Duration, hash: BlockHash, removed: &mut Vec<BlockHash>) {
+        if self.expiries.get(&hash) == Some(&expiry) {
+            self.expiries.remove(&hash);
+            removed.push(hash);
         }
     }
 }
@@ -79,42 +78,41 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_used_again_stays_and_its_end_goes_first() {
-        let mut guesses = Guesses::default();
-        let s = Duration::from_secs;
-        assert!(guesses.expect(&chain(0..3), 100, s(0)).is_empty());
-        guesses.expect(&chain(10..12), 100, s(1));
-        guesses.expect(&chain(0..2), 100, s(60));
-        assert_eq!(guesses.expire(s(119)), []);
-        assert_eq!(guesses.expire(s(120)), [BlockHash(2)], "the rest was used again");
-        assert_eq!(guesses.expire(s(125)), [BlockHash(11), BlockHash(10)]);
-        assert_eq!(guesses.expect(&chain(20..22), 3, s(126)), [BlockHash(1)]);
+    fn reuse_refreshes_ttl_and_suffix_is_evicted_first() {
+        let mut index = ApproxIndex::default();
+        let secs = Duration::from_secs;
+        assert!(index.insert(&chain(0..3), 100, secs(0)).is_empty());
+        index.insert(&chain(10..12), 100, secs(1));
+        index.insert(&chain(0..2), 100, secs(60));
+        assert_eq!(index.expire(secs(119)), []);
+        assert_eq!(index.expire(secs(120)), [BlockHash(2)], "the other blocks were refreshed");
+        assert_eq!(index.expire(secs(125)), [BlockHash(11), BlockHash(10)]);
+        assert_eq!(index.insert(&chain(20..22), 3, secs(126)), [BlockHash(1)]);
     }
 
     proptest! {
-        /// Never more than the pool holds, nothing named twice, and memory follows what is believed.
         #[test]
-        fn what_is_believed_is_what_was_given_and_not_taken_back(
-            given in prop::collection::vec((0u128..200, 1u128..30, 0u64..20), 1..200),
-            most in 1usize..100,
+        fn index_stays_bounded_and_reports_each_removal_once(
+            prompts in prop::collection::vec((0u128..200, 1u128..30, 0u64..20), 1..200),
+            capacity in 1usize..100,
         ) {
-            let (mut guesses, mut believed, mut now) = (Guesses::default(), HashSet::new(), Duration::ZERO);
-            for (from, len, pause) in given {
+            let (mut index, mut expected, mut now) = (ApproxIndex::default(), HashSet::new(), Duration::ZERO);
+            for (from, len, pause) in prompts {
                 now += Duration::from_secs(pause);
-                for hash in guesses.expire(now) {
-                    prop_assert!(believed.remove(&hash));
+                for hash in index.expire(now) {
+                    prop_assert!(expected.remove(&hash));
                 }
-                let gone = guesses.expect(&chain(from..from + len), most, now);
-                believed.extend(chain(from..from + len));
-                for hash in gone {
-                    prop_assert!(believed.remove(&hash));
+                let removed = index.insert(&chain(from..from + len), capacity, now);
+                expected.extend(chain(from..from + len));
+                for hash in removed {
+                    prop_assert!(expected.remove(&hash));
                 }
-                prop_assert!(believed.len() <= most);
-                prop_assert_eq!(believed.len(), guesses.until.len());
-                prop_assert!(guesses.order.len() <= 2 * believed.len() + 1_024);
+                prop_assert!(expected.len() <= capacity);
+                prop_assert_eq!(expected.len(), index.expiries.len());
+                prop_assert!(index.expiry_queue.len() <= 2 * expected.len() + 1_024);
             }
-            now += GUESS_MAX;
-            prop_assert_eq!(guesses.expire(now).len(), believed.len());
+            now += APPROX_TTL;
+            prop_assert_eq!(index.expire(now).len(), expected.len());
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Shared handle for reading the indexer's output without going through its mailbox.
 //!
-//! Prefix lookups run concurrently on the caller's thread, and worker status is read from a watch channel. Only the
-//! indexer writes to either. The two updates that originate in the router are sent to the indexer as messages.
+//! Prefix lookups run concurrently on the caller's thread, and worker status is read from a watch
+//! channel. Only the indexer writes to either. The two updates that originate in the router are
+//! sent to the indexer as messages.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -15,7 +16,7 @@ use std::time::Instant;
 use starling_ids::BlockHash;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
-use starling_kv::index::Holder;
+use starling_kv::index::CacheOwner;
 use starling_kv::index::IndexLimits;
 use starling_kv::index::Overlap;
 use starling_kv::index::PrefixIndex;
@@ -24,37 +25,36 @@ use tokio::sync::watch;
 
 use super::message::IndexerMsg;
 use super::message::IndexerSender;
-use crate::handle_slot::Seat;
+use crate::handle_slot::HandleSlot;
 
-/// A worker not heard for this long is not given requests while there are others.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// A worker that sends no event for this long is unhealthy and used only as a last resort.
+pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An engine that has not come round for this long is not given requests while there are others.
-pub(super) const STUCK_MS: u64 = 10_000;
+/// A worker whose engine heartbeat is this old is unhealthy.
+pub(super) const STALL_THRESHOLD_MS: u64 = 10_000;
 
-/// How long a worker that just appeared may stay unheard.
-const INTRODUCTION_MAX: Duration = Duration::from_secs(3);
+/// How long a newly discovered worker counts as healthy before its first event.
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is known of one worker, at the moment of asking.
+/// A worker's prefix overlap, load and health at the time of a query.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WorkerStatus {
-    /// Leading blocks of the prompt that it holds.
+    /// Prefix blocks of the prompt cached on the worker.
     pub hit_blocks: u32,
-    /// Its last report and when it came, on [`Knowledge::now`]'s clock.
+    /// The latest load report and its arrival time on [`IndexHandle::now`]'s clock.
     pub report: Option<(Duration, LoadReport)>,
-    /// Heard lately, not stuck and not draining; true also for one that just appeared.
-    pub sound: bool,
+    /// Whether the worker is responsive and neither stalled nor draining. Newly discovered workers
+    /// count as healthy.
+    pub is_healthy: bool,
 }
 
-/// The status that the indexer publishes for one worker. Times are on [`Knowledge::now`]'s clock.
+/// The status that the indexer publishes for one worker. Times are on [`IndexHandle::now`]'s clock.
 #[derive(Debug)]
 pub(super) struct PublishedStatus {
     pub(super) incarnation: Incarnation,
-    /// When the worker was discovered.
-    pub(super) since: Duration,
+    pub(super) discovered_at: Duration,
     pub(super) connected: bool,
-    /// When the latest event arrived.
-    pub(super) heard: Option<Duration>,
+    pub(super) last_event_at: Option<Duration>,
     pub(super) report: Option<(Duration, LoadReport)>,
     /// Whether a complete snapshot of the worker's cache has been indexed.
     pub(super) synced: bool,
@@ -65,30 +65,30 @@ pub(super) struct PublishedStatus {
 }
 
 impl PublishedStatus {
-    pub(super) fn sound(&self, now: Duration) -> bool {
-        let Some(heard) = self.heard else { return now.saturating_sub(self.since) < INTRODUCTION_MAX };
-        let works = self.report.as_ref().is_none_or(|(_, report)| !report.draining && report.turn_age_ms < STUCK_MS);
-        self.connected && works && now.saturating_sub(heard) < SILENCE_MAX
+    pub(super) fn is_healthy(&self, now: Duration) -> bool {
+        let Some(last_event_at) = self.last_event_at else { return now.saturating_sub(self.discovered_at) < FIRST_EVENT_TIMEOUT };
+        let is_serving = self.report.as_ref().is_none_or(|(_, report)| !report.draining && report.heartbeat_age_ms < STALL_THRESHOLD_MS);
+        self.connected && is_serving && now.saturating_sub(last_event_at) < EVENT_TIMEOUT
     }
 }
 
-/// A worker's report, the life it is of, and when it came.
-pub(crate) type Told = (WorkerId, Incarnation, Duration, LoadReport);
+/// A load report with its sender and arrival time.
+pub(crate) type ReceivedReport = (WorkerId, Incarnation, Duration, LoadReport);
 
 /// Read access to the prefix index and worker status. Remains valid across indexer restarts.
 #[derive(Debug)]
-pub struct Knowledge {
-    began: Instant,
+pub struct IndexHandle {
+    created_at: Instant,
     pub(super) index: PrefixIndex,
     pub(super) statuses: watch::Sender<HashMap<WorkerId, PublishedStatus>>,
     unread_reports: Mutex<HashSet<WorkerId>>,
-    pub(super) indexer: Arc<Seat<IndexerSender>>,
+    pub(super) indexer: Arc<HandleSlot<IndexerSender>>,
 }
 
-impl Default for Knowledge {
+impl Default for IndexHandle {
     fn default() -> Self {
         Self {
-            began: Instant::now(),
+            created_at: Instant::now(),
             index: PrefixIndex::new(IndexLimits::default()),
             statuses: watch::Sender::default(),
             unread_reports: Mutex::default(),
@@ -97,97 +97,96 @@ impl Default for Knowledge {
     }
 }
 
-impl Knowledge {
-    /// Time since it was made; the clock of all its times.
+impl IndexHandle {
+    /// Returns the time since the handle was created. All index timestamps use this clock.
     #[must_use]
     pub fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.created_at.elapsed()
     }
 
-    /// What is known of these workers' lives with regard to a prompt, in their order; `None` for one that is not followed.
-    /// One look at the index for all of them.
+    /// Returns each worker's status for a prompt, in input order, using one index lookup. Untracked
+    /// workers yield `None`.
     #[must_use]
-    pub fn survey<'a>(
+    pub fn worker_statuses<'a>(
         &self,
         workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>,
         hashes: &[BlockHash],
     ) -> Vec<Option<WorkerStatus>> {
         let now = self.now();
         let mut depths: HashMap<(WorkerId, Incarnation), usize> = HashMap::new();
-        for found in self.index.matches(hashes, usize::MAX) {
-            let deepest = depths.entry((found.worker, found.incarnation)).or_default();
-            *deepest = found.depth.max(*deepest);
+        for prefix_match in self.index.matches(hashes, usize::MAX) {
+            let deepest = depths.entry((prefix_match.worker, prefix_match.incarnation)).or_default();
+            *deepest = prefix_match.depth.max(*deepest);
         }
         let statuses = self.statuses.borrow();
         let status = |(worker, incarnation): (&WorkerId, Incarnation)| {
             let status = statuses.get(worker).filter(|status| status.incarnation == incarnation)?;
-            let depth = depths.get(&(worker.clone(), incarnation)).copied().unwrap_or(0);
-            let hit_blocks = u32::try_from(depth).unwrap_or(u32::MAX);
-            Some(WorkerStatus { hit_blocks, report: status.report.clone(), sound: status.sound(now) })
+            let prefix_depth = depths.get(&(worker.clone(), incarnation)).copied().unwrap_or(0);
+            let hit_blocks = u32::try_from(prefix_depth).unwrap_or(u32::MAX);
+            Some(WorkerStatus { hit_blocks, report: status.report.clone(), is_healthy: status.is_healthy(now) })
         };
         workers.into_iter().map(status).collect()
     }
 
-    /// Reports that came since the last time, the newest of each worker.
-    pub(crate) fn take_reports(&self) -> Vec<Told> {
-        let fresh = std::mem::take(&mut *self.unread_reports());
-        if fresh.is_empty() {
+    /// Returns the latest unread load report of each worker and marks it read.
+    pub(crate) fn take_reports(&self) -> Vec<ReceivedReport> {
+        let unread = std::mem::take(&mut *self.unread_reports());
+        if unread.is_empty() {
             return Vec::new();
         }
         let statuses = self.statuses.borrow();
-        let told = |worker: WorkerId| {
+        let latest_report = |worker: WorkerId| {
             let status = statuses.get(&worker)?;
-            let (at, report) = status.report.clone()?;
-            Some((worker, status.incarnation, at, report))
+            let (received_at, report) = status.report.clone()?;
+            Some((worker, status.incarnation, received_at, report))
         };
-        fresh.into_iter().filter_map(told).collect()
+        unread.into_iter().filter_map(latest_report).collect()
     }
 
-    /// A new shard has to hear everything.
-    pub(crate) fn repeat_reports(&self) {
+    /// Makes every worker's latest report available again, for a restarted shard.
+    pub(crate) fn mark_reports_unread(&self) {
         let workers: Vec<_> = self.statuses.borrow().keys().cloned().collect();
         self.unread_reports().extend(workers);
     }
 
-    /// Every worker followed and whether it is sound.
-    pub(crate) fn soundness(&self) -> Vec<(WorkerId, bool)> {
+    /// Returns each tracked worker and whether it is healthy.
+    pub(crate) fn worker_health(&self) -> Vec<(WorkerId, bool)> {
         let now = self.now();
-        self.statuses.borrow().iter().map(|(worker, status)| (worker.clone(), status.sound(now))).collect()
+        self.statuses.borrow().iter().map(|(worker, status)| (worker.clone(), status.is_healthy(now))).collect()
     }
 
-    /// Who holds leading blocks of a chain, and how many.
+    /// Returns the caches that hold a prefix of `chain`, with the prefix lengths.
     pub(crate) fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
         let mut overlaps = Vec::new();
         self.index.overlaps(chain, &mut overlaps);
         overlaps
     }
 
-    /// Whose an overlap is.
-    pub(crate) fn who(&self, holder: Holder) -> Option<WorkerId> {
-        self.index.who(holder).map(|(worker, ..)| worker)
+    pub(crate) fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
+        self.index.resolve_owner(owner).map(|(worker, ..)| worker)
     }
 
-    /// (worker, block) pairs known.
+    /// Returns the number of indexed (worker, block) pairs.
     #[must_use]
-    pub fn memberships(&self) -> usize {
-        self.index.memberships()
+    pub fn num_entries(&self) -> usize {
+        self.index.num_entries()
     }
 
-    /// Leading blocks of a chain that a worker holds.
+    /// Returns how many leading blocks of `chain` the worker has cached.
     #[must_use]
-    pub fn depth(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
+    pub fn prefix_depth(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
         self.index.depth(worker, chain)
     }
 
-    /// Workers whose inventory is here and who are sound.
+    /// Returns the number of healthy workers whose snapshot has been indexed.
     #[must_use]
-    pub fn heard(&self) -> usize {
+    pub fn num_synced_workers(&self) -> usize {
         let now = self.now();
-        self.statuses.borrow().values().filter(|status| status.synced && status.sound(now)).count()
+        self.statuses.borrow().values().filter(|status| status.synced && status.is_healthy(now)).count()
     }
 
-    /// Whether the inventories of all these lives are here.
-    pub(crate) fn covers<'a>(&self, workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>) -> bool {
+    /// Returns whether the snapshots of all `workers` have been indexed.
+    pub(crate) fn is_synced_with<'a>(&self, workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>) -> bool {
         let statuses = self.statuses.borrow();
         workers.into_iter().all(|(worker, incarnation)| {
             let status = statuses.get(worker).filter(|status| status.incarnation == incarnation);
@@ -197,21 +196,21 @@ impl Knowledge {
 
     /// Reports a routed prompt to the indexer if the worker publishes no KV events.
     ///
-    /// The update is asynchronous and is dropped if the indexer is overloaded or restarting, which can only cost a
-    /// cache hit.
-    pub(crate) fn gave(&self, worker: &WorkerId, incarnation: Incarnation, chain: &[BlockHash], blocks_max: u32) {
+    /// The update is asynchronous and is dropped if the indexer is overloaded or restarting, which
+    /// can only cost a cache hit.
+    pub(crate) fn record_routed_prompt(&self, worker: &WorkerId, incarnation: Incarnation, chain: &[BlockHash], max_blocks: u32) {
         if !chain.is_empty() && self.statuses.borrow().get(worker).is_some_and(|status| status.approximate) {
             self.send(IndexerMsg::PromptRouted {
                 worker: worker.clone(),
                 incarnation,
                 hashes: chain.to_vec(),
-                capacity_blocks: blocks_max,
+                capacity_blocks: max_blocks,
             });
         }
     }
 
-    /// Asks the indexer to remove expired approximate entries, if there are any.
-    pub(crate) fn expire_guesses(&self) {
+    /// Requests removal of expired approximate entries, if there are any.
+    pub(crate) fn expire_approximate(&self) {
         let now = self.now();
         if self.statuses.borrow().values().filter_map(|status| status.next_expiry).any(|expiry| expiry <= now) {
             self.send(IndexerMsg::ExpireApproximate);
@@ -224,13 +223,14 @@ impl Knowledge {
         self.send(IndexerMsg::InjectTaskPanic);
     }
 
-    /// Coalescing queue from the indexer to the router: the workers whose latest load report is unread.
+    /// Coalescing queue from the indexer to the router: the workers whose latest load report is
+    /// unread.
     pub(super) fn unread_reports(&self) -> MutexGuard<'_, HashSet<WorkerId>> {
         self.unread_reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn send(&self, message: IndexerMsg) {
-        if let Some(indexer) = self.indexer.now() {
+        if let Some(indexer) = self.indexer.get() {
             indexer.send_or_drop(message);
         }
     }

@@ -7,13 +7,14 @@ use starling_cluster::transport::stream::StreamTx;
 use starling_ids::BlockHash;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
-use starling_protocol::worker_events::WorkerNews;
+use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 
-/// Identifies one subscription to a worker's event stream. Messages with a superseded token are ignored.
+/// Identifies one subscription to a worker's event stream. Messages with a superseded token are
+/// ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Token(pub(super) u64);
+pub(crate) struct SubscriptionToken(pub(super) u64);
 
 /// Every input that changes the indexer's state.
 #[derive(Debug)]
@@ -21,11 +22,11 @@ pub(crate) enum IndexerMsg {
     /// Subscribe to new workers and remove departed ones from the index.
     CatalogChanged,
     /// A subscription opened its stream. `sender` carries resync requests back to the worker.
-    Connected { worker: WorkerId, token: Token, sender: StreamTx },
+    Connected { worker: WorkerId, token: SubscriptionToken, sender: StreamTx },
     /// Apply a snapshot part, KV event batch, load report, digest set or resynced bucket.
-    Event { worker: WorkerId, token: Token, event: Box<WorkerNews> },
+    Event { worker: WorkerId, token: SubscriptionToken, event: Box<WorkerEvent> },
     /// A subscription failed to connect or lost its stream; resubscribe with backoff.
-    Disconnected { worker: WorkerId, token: Token, reason: String },
+    Disconnected { worker: WorkerId, token: SubscriptionToken, reason: String },
     /// Add a routed prompt to the approximate index of a worker that publishes no KV events.
     PromptRouted { worker: WorkerId, incarnation: Incarnation, hashes: Vec<BlockHash>, capacity_blocks: u32 },
     /// Remove approximate index entries whose TTL has elapsed.
@@ -35,7 +36,8 @@ pub(crate) enum IndexerMsg {
     InjectTaskPanic,
 }
 
-/// A message and the mailbox capacity it occupies. Each sender has its own semaphore, which bounds the mailbox.
+/// A message and the mailbox capacity it occupies. Each sender has its own semaphore, which bounds
+/// the mailbox.
 #[derive(Debug)]
 pub(crate) struct IndexerEnvelope {
     pub(super) message: IndexerMsg,
@@ -63,7 +65,8 @@ impl IndexerSender {
         }
     }
 
-    /// Sends without waiting. The message is dropped if there is no capacity or the actor has stopped.
+    /// Sends without waiting. The message is dropped if there is no capacity or the actor has
+    /// stopped.
     pub(super) fn send_or_drop(&self, message: IndexerMsg) {
         if let Ok(permit) = self.permits.clone().try_acquire_owned() {
             self.actor.send_message(IndexerEnvelope { message, permit }).ok();

@@ -1,10 +1,12 @@
-//! The KV indexer actor: subscribes to every worker's events and maintains the prefix index for KV-aware routing.
+//! The KV indexer actor: subscribes to every worker's events and maintains the prefix index for
+//! KV-aware routing.
 //!
-//! The actor owns the subscriptions and is the only writer of the index; `IndexerMsg` lists its inputs. Readers use
-//! [`handle::Knowledge`] and never wait for the mailbox.
+//! The actor owns the subscriptions and is the only writer of the index; `IndexerMsg` lists its
+//! inputs. Readers use [`handle::IndexHandle`] and never wait for the mailbox.
 //!
-//! A panic in the actor or one of its tasks restarts the actor, which clears the index and rebuilds it from worker
-//! snapshots. Tasks send only to the run that spawned them, so a new run never receives stale events.
+//! A panic in the actor or one of its tasks restarts the actor, which clears the index and rebuilds
+//! it from worker snapshots. Tasks send only to the run that spawned them, so a new run never
+//! receives stale events.
 
 mod approx_index;
 pub mod handle;
@@ -23,39 +25,37 @@ use starling_cluster::supervision::FailureSignal;
 use starling_cluster::transport::stream::StreamTx;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
-use starling_protocol::worker_events::WorkerNews;
+use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::task::JoinSet;
 
-use crate::catalog::cache::View;
-use crate::handle_slot::Seated;
-use handle::Knowledge;
+use crate::catalog::cache::CatalogCache;
+use crate::handle_slot::SlotGuard;
+use handle::IndexHandle;
 use message::IndexerEnvelope;
 use message::IndexerMsg;
 use message::IndexerSender;
-use message::Token;
+use message::SubscriptionToken;
 use subscription::SubscriptionTask;
 use writer::IndexWriter;
 
-/// First wait before a subscription is tried again; doubled up to [`RETRY_MAX`].
-const RETRY_MIN: Duration = Duration::from_millis(50);
-/// Longest wait between two tries.
-const RETRY_MAX: Duration = Duration::from_secs(1);
+/// Initial resubscription delay, doubled after each failure.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Unhandled messages allowed per subscription. Small, so that a busy worker cannot delay the others.
+/// Unhandled messages allowed per subscription. Small, so that a busy worker cannot delay the
+/// others.
 const SUBSCRIPTION_CAPACITY: usize = 8;
 /// Unhandled messages allowed from the router.
 const ROUTER_CAPACITY: usize = 1_024;
 
-/// What an indexer needs.
 #[derive(Clone)]
 pub(crate) struct IndexerArgs {
-    pub(crate) view: Arc<View>,
-    pub(crate) knowledge: Arc<Knowledge>,
+    pub(crate) catalog_cache: Arc<CatalogCache>,
+    pub(crate) index: Arc<IndexHandle>,
 }
 
-/// The actor.
 pub(crate) struct Indexer;
 
 /// State owned by one run of the actor.
@@ -68,7 +68,7 @@ pub(crate) struct IndexerState {
     tasks: JoinSet<()>,
     /// Rejected workers that have already been logged.
     warned: Vec<(WorkerId, String)>,
-    _router_sender: Seated<IndexerSender>,
+    _router_sender: SlotGuard<IndexerSender>,
 }
 
 /// The current subscription to one worker. Dropping it closes the stream.
@@ -93,13 +93,13 @@ impl Actor for Indexer {
     type Arguments = IndexerArgs;
 
     async fn pre_start(&self, myself: ActorRef<Self::Msg>, args: IndexerArgs) -> Result<IndexerState, ActorProcessingErr> {
-        let watcher = watch_catalog(args.view.watch(), IndexerSender::new(&myself, 1));
+        let watcher = watch_catalog(args.catalog_cache.watch(), IndexerSender::new(&myself, 1));
         let mut state = IndexerState {
-            writer: IndexWriter::new(args.knowledge.clone()),
+            writer: IndexWriter::new(args.index.clone()),
             subscriptions: HashMap::new(),
             tasks: JoinSet::new(),
             warned: Vec::new(),
-            _router_sender: args.knowledge.indexer.sit(Arc::new(IndexerSender::new(&myself, ROUTER_CAPACITY))),
+            _router_sender: args.index.indexer.install(Arc::new(IndexerSender::new(&myself, ROUTER_CAPACITY))),
             args,
             myself,
         };
@@ -111,7 +111,7 @@ impl Actor for Indexer {
         match envelope.message {
             IndexerMsg::CatalogChanged => state.reconcile_subscriptions(),
             IndexerMsg::Connected { worker, token, sender } => {
-                if state.writer.connected(&worker, token).is_ok()
+                if state.writer.mark_connected(&worker, token).is_ok()
                     && let Some(subscription) = state.subscriptions.get_mut(&worker)
                 {
                     subscription.sender = Some(sender);
@@ -120,12 +120,12 @@ impl Actor for Indexer {
             IndexerMsg::Event { worker, token, event } => state.apply_event(&worker, token, *event),
             IndexerMsg::Disconnected { worker, token, reason } => state.resubscribe(&worker, token, &reason),
             IndexerMsg::PromptRouted { worker, incarnation, hashes, capacity_blocks } => {
-                state.writer.gave(&worker, incarnation, hashes, capacity_blocks);
+                state.writer.record_routed_prompt(&worker, incarnation, hashes, capacity_blocks);
             }
             IndexerMsg::ExpireApproximate => {
-                let now = state.args.knowledge.now();
+                let now = state.args.index.now();
                 for worker in state.subscriptions.keys() {
-                    state.writer.expire_guesses(worker, now);
+                    state.writer.expire_approximate(worker, now);
                 }
             }
             #[cfg(test)]
@@ -139,14 +139,15 @@ impl Actor for Indexer {
 impl IndexerState {
     /// Subscribes to new and restarted workers and removes those that left the catalog.
     fn reconcile_subscriptions(&mut self) {
-        let catalog = self.args.view.catalog();
+        let catalog = self.args.catalog_cache.catalog();
         let routable: HashMap<_, _> = catalog.workers().map(|(_, worker)| (&worker.id, worker)).collect();
         self.subscriptions.retain(|id, subscription| {
-            // An unreachable worker keeps its blocks: within seconds it either reconnects or is declared dead.
+            // An unreachable worker keeps its blocks: within seconds it either reconnects or is
+            // declared dead.
             let keep = routable.get(id).is_some_and(|worker| worker.incarnation == subscription.incarnation)
-                || catalog.cut_off.contains(&(id.clone(), subscription.incarnation));
+                || catalog.disconnected.contains(&(id.clone(), subscription.incarnation));
             if !keep {
-                self.writer.forget(id);
+                self.writer.remove_worker(id);
             }
             keep
         });
@@ -154,24 +155,24 @@ impl IndexerState {
             if self.subscriptions.contains_key(id) {
                 continue;
             }
-            match self.writer.follow_as(id, worker.incarnation, worker.silent()) {
+            match self.writer.add_worker(id, worker.incarnation, worker.kv_events_disabled()) {
                 Ok(token) => self.subscribe(id, worker.incarnation, token, Duration::ZERO),
-                Err(error) => tracing::warn!(worker = %id, %error, "worker is not indexed"),
+                Err(error) => tracing::warn!(worker = %id, %error, "failed to add worker to the KV index"),
             }
         }
-        if self.warned != catalog.refused {
-            for (worker, reason) in catalog.refused.iter().filter(|refused| !self.warned.contains(refused)) {
-                tracing::warn!(%worker, reason, "worker is left out");
+        if self.warned != catalog.rejected {
+            for (worker, reason) in catalog.rejected.iter().filter(|rejected| !self.warned.contains(rejected)) {
+                tracing::warn!(%worker, reason, "worker excluded from routing");
             }
-            self.warned.clone_from(&catalog.refused);
+            self.warned.clone_from(&catalog.rejected);
         }
     }
 
-    fn apply_event(&mut self, worker: &WorkerId, token: Token, event: WorkerNews) {
+    fn apply_event(&mut self, worker: &WorkerId, token: SubscriptionToken, event: WorkerEvent) {
         let Some(subscription) = self.subscriptions.get_mut(worker) else { return };
         match self.writer.apply(worker, token, event) {
             Ok(resync) => {
-                subscription.backoff = RETRY_MIN;
+                subscription.backoff = MIN_BACKOFF;
                 if let Some(request) = resync
                     && let Some(sender) = &subscription.sender
                     && let Ok(bytes) = rmp_serde::to_vec(&request)
@@ -184,8 +185,9 @@ impl IndexerState {
         }
     }
 
-    /// Replaces the subscription identified by `token`. Does nothing if it has already been replaced.
-    fn resubscribe(&mut self, worker: &WorkerId, token: Token, reason: &str) {
+    /// Replaces the subscription identified by `token`. Does nothing if it has already been
+    /// replaced.
+    fn resubscribe(&mut self, worker: &WorkerId, token: SubscriptionToken, reason: &str) {
         if let Ok(next_token) = self.writer.disconnect(worker, token)
             && let Some(failed) = self.subscriptions.remove(worker)
         {
@@ -194,17 +196,17 @@ impl IndexerState {
         }
     }
 
-    fn subscribe(&mut self, worker: &WorkerId, incarnation: Incarnation, token: Token, delay: Duration) {
+    fn subscribe(&mut self, worker: &WorkerId, incarnation: Incarnation, token: SubscriptionToken, delay: Duration) {
         let task = SubscriptionTask {
-            mesh: self.args.view.mesh().clone(),
+            mesh: self.args.catalog_cache.mesh().clone(),
             indexer: IndexerSender::new(&self.myself, SUBSCRIPTION_CAPACITY),
             worker: worker.clone(),
             incarnation,
             token,
-            resume_from: self.writer.read_up_to(worker, token),
+            resume_from: self.writer.resume_position(worker, token),
         };
         let task = self.spawn(task.run(delay));
-        let backoff = (delay * 2).clamp(RETRY_MIN, RETRY_MAX);
+        let backoff = (delay * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
         self.subscriptions.insert(worker.clone(), Subscription { incarnation, task, sender: None, backoff });
     }
 
@@ -215,7 +217,8 @@ impl IndexerState {
     }
 }
 
-/// Notifies the indexer at startup and after catalog changes. Changes coalesce while a notification is pending.
+/// Notifies the indexer at startup and after catalog changes. Changes coalesce while a notification
+/// is pending.
 async fn watch_catalog(mut changes: watch::Receiver<u64>, indexer: IndexerSender) {
     changes.mark_changed();
     while changes.changed().await.is_ok() {

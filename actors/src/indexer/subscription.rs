@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_cluster::transport::stream::StreamError;
 use starling_ids::Incarnation;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
 use starling_protocol::endpoints;
-use starling_protocol::worker_events::ReadUpTo;
-use starling_protocol::worker_events::Subscribe;
-use starling_protocol::worker_events::WorkerNews;
+use starling_protocol::worker_events::EventPosition;
+use starling_protocol::worker_events::SubscribeRequest;
+use starling_protocol::worker_events::WorkerEvent;
 use tokio::time::timeout;
 
 use super::message::IndexerMsg;
 use super::message::IndexerSender;
-use super::message::Token;
+use super::message::SubscriptionToken;
 
 /// Timeout for opening the stream and for each frame. Workers report their load every 200 ms.
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,9 +41,9 @@ pub(super) struct SubscriptionTask {
     pub(super) indexer: IndexerSender,
     pub(super) worker: WorkerId,
     pub(super) incarnation: Incarnation,
-    pub(super) token: Token,
+    pub(super) token: SubscriptionToken,
     /// `None` requests a full snapshot.
-    pub(super) resume_from: Option<ReadUpTo>,
+    pub(super) resume_from: Option<EventPosition>,
 }
 
 impl SubscriptionTask {
@@ -60,20 +60,21 @@ impl SubscriptionTask {
     async fn forward_events(&self) -> Result<Infallible, SubscriptionError> {
         let endpoint = endpoints::worker_events(self.worker.index);
         let context = Context::subscription(RequestId::default());
-        let body = rmp_serde::to_vec(&Subscribe { digests: true, from: self.resume_from }).unwrap_or_default();
+        let body = rmp_serde::to_vec(&SubscribeRequest { digests: true, resume_from: self.resume_from }).unwrap_or_default();
         let opening = self.mesh.open(&self.worker.node, self.incarnation, &endpoint, context, body.into());
-        let Opened { mut rx, tx, .. } = timeout(INACTIVITY_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)??;
-        rx.set_inactivity(Some(INACTIVITY_TIMEOUT));
+        let OpenedStream { mut rx, tx, .. } = timeout(INACTIVITY_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)??;
+        rx.set_inactivity_timeout(Some(INACTIVITY_TIMEOUT));
         let token = self.token;
         self.indexer.send(IndexerMsg::Connected { worker: self.worker.clone(), token, sender: tx }).await;
         loop {
             let frame = rx.recv().await.ok_or(SubscriptionError::Closed)??;
-            let event: Box<WorkerNews> = rmp_serde::from_slice(&frame)?;
+            let event: Box<WorkerEvent> = rmp_serde::from_slice(&frame)?;
             let worker = event.worker().clone();
             if worker != self.worker {
                 return Err(SubscriptionError::WrongWorker(worker));
             }
-            // While this waits, the stream is not read and its flow control applies backpressure to the worker.
+            // While this waits, the stream is not read and its flow control applies backpressure to
+            // the worker.
             self.indexer.send(IndexerMsg::Event { worker, token, event }).await;
         }
     }

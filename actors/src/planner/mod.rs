@@ -1,13 +1,11 @@
-//! Looks at the models that this node plans for, once an interval, and has done what [`crate::planner::policy`] decides.
+//! Autoscaling planner actor: evaluates the [`policy`] once per interval and applies its decisions.
 //!
-//! Parent: `planner` supervisor, so that a planner that keeps failing takes no router along. Children: none; a clock and a hook
-//! that runs are tasks of its state. Mailbox: one look at most, and the end of one hook. Of the live routers the first in rank for a
-//! model plans it, the one that also owns its first slot: when it goes, the next one looks at the same counters and waits before its
-//! first change as after any. Owns: one [`Plan`] a model led, what it said last.
-//! Never: two changes at one time; a worker's end before it was drained. Acts by operations of the workers' nodes and by a
-//! [`scaling_hook`]. Bounds: [`MODELS_MAX`] models; every wait has a deadline.
-//! If it dies: nothing that runs is lost; the next life begins like a new leader. Workers that were drained to be stopped stay
-//! drained, and whoever stops workers is not told of them again.
+//! A model's leader is the router ranked first by rendezvous hashing. The leader makes one change
+//! at a time, through worker RPCs or the [`scaling_hook`], and always drains a worker before
+//! removing it. The actor has its own supervisor so that a crash loop cannot stop the router.
+//!
+//! After a restart or failover, the planner starts with a cooldown and no history. Workers already
+//! drained for removal stay drained and are not passed to the hook again.
 
 mod rpc;
 pub mod status;
@@ -38,54 +36,54 @@ use starling_ids::NodeId;
 use starling_metrics::Metric;
 use tokio::time::MissedTickBehavior;
 
-use crate::router::ShardShared;
-use crate::catalog::cache::View;
-use status::Board;
-use status::PlanRow;
-use scaling_hook::Hook;
-use scaling_hook::Order;
-use policy::Action;
-use policy::Baseline;
-use policy::Mode;
+use crate::router::ShardHandle;
+use crate::catalog::cache::CatalogCache;
+use status::PlannerStatus;
+use status::ModelScalingStatus;
+use scaling_hook::ScalingHook;
+use scaling_hook::ScaleRequest;
+use policy::ScalingAction;
+use policy::DeltaTracker;
+use policy::PlannerMode;
 use policy::Observation;
-use policy::Outlook;
-use policy::Plan;
-use policy::Rules;
-use starling_protocol::disagg::Role;
+use policy::Evaluation;
+use policy::Autoscaler;
+use policy::AutoscalerConfig;
+use starling_protocol::disagg::WorkerRole;
 use starling_router::catalog::Catalog;
 use starling_router::sharding::rendezvous;
 
-/// Models that one node plans for; of more, the first by name.
-const MODELS_MAX: usize = 256;
+/// Maximum models led by one node, selected in name order.
+const MAX_MODELS: usize = 256;
 
-/// How a node plans.
+/// Planner settings of a node.
 #[derive(Debug, Clone, Default)]
 pub struct PlannerOptions {
-    /// Targets and bounds. Its `scales` follows from `hook`.
-    pub rules: Rules,
-    /// What starts and stops workers; `None` when nothing does.
-    pub hook: Option<Hook>,
+    /// Latency targets and replica limits. `can_scale` is overridden by the presence of `hook`.
+    pub config: AutoscalerConfig,
+    /// Executable that starts and stops workers, if configured.
+    pub hook: Option<ScalingHook>,
 }
 
-/// What outlives a planner's restarts.
+/// State that survives actor restarts.
 pub(crate) struct PlannerShared {
-    view: Arc<View>,
-    shard: Arc<ShardShared>,
-    rules: Rules,
-    hook: Option<Hook>,
-    began: Instant,
-    board: Mutex<Board>,
+    catalog_cache: Arc<CatalogCache>,
+    shard: Arc<ShardHandle>,
+    config: AutoscalerConfig,
+    hook: Option<ScalingHook>,
+    started_at: Instant,
+    status: Mutex<PlannerStatus>,
     handle: Handle<PlannerMsg>,
 }
 
 impl PlannerShared {
-    /// A planner of this node's router. Answers what it said, from now on.
-    pub(crate) fn new(view: &Arc<View>, shard: &Arc<ShardShared>, options: PlannerOptions) -> Arc<Self> {
-        let PlannerOptions { rules, hook } = options;
-        let rules = Rules { scales: hook.is_some(), ..rules };
-        let (view, shard, board) = (view.clone(), shard.clone(), Mutex::new(Board::default()));
-        let (began, handle) = (Instant::now(), Handle::new());
-        let shared = Arc::new(Self { view, shard, rules, hook, began, board, handle });
+    /// Creates the shared state and registers the planner's RPC handlers.
+    pub(crate) fn new(catalog_cache: &Arc<CatalogCache>, shard: &Arc<ShardHandle>, options: PlannerOptions) -> Arc<Self> {
+        let PlannerOptions { config, hook } = options;
+        let config = AutoscalerConfig { can_scale: hook.is_some(), ..config };
+        let (catalog_cache, shard, status) = (catalog_cache.clone(), shard.clone(), Mutex::new(PlannerStatus::default()));
+        let (started_at, handle) = (Instant::now(), Handle::new());
+        let shared = Arc::new(Self { catalog_cache, shard, config, hook, started_at, status, handle });
         rpc::serve(&shared);
         shared
     }
@@ -94,47 +92,40 @@ impl PlannerShared {
         &self.handle
     }
 
-    /// Whether it plans at all.
-    pub(crate) fn is_on(&self) -> bool {
-        self.rules.mode != Mode::Off
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.config.mode != PlannerMode::Off
     }
 
-    /// What it said last of each model that it leads.
-    pub(crate) fn rows(&self) -> Vec<PlanRow> {
-        lock(&self.board).rows(self.view.mesh().node(), &self.rules, self.began.elapsed())
+    /// Returns the status of each model this node leads.
+    pub(crate) fn model_statuses(&self) -> Vec<ModelScalingStatus> {
+        lock(&self.status).model_statuses(self.catalog_cache.mesh().node(), &self.config, self.started_at.elapsed())
     }
 }
 
-/// What it is told, by tasks of its own.
 #[derive(Debug)]
 pub(crate) enum PlannerMsg {
-    /// An interval is over.
-    Look,
-    /// The hook that ran for a model has ended.
-    Hooked(ModelId, Result<(), String>),
+    Tick,
+    HookFinished(ModelId, Result<(), String>),
 }
 
 impl ractor::Message for PlannerMsg {}
 
-/// The actor.
 pub(crate) struct Planner;
 
-/// What one life owns.
 pub(crate) struct PlannerState {
     shared: Arc<PlannerShared>,
-    led: BTreeMap<ModelId, Led>,
-    /// A look is under way or in the mailbox: no other one is sent meanwhile.
-    told: Arc<AtomicBool>,
-    /// Orders for the hook, one a model at most; the first one runs.
-    orders: VecDeque<(ModelId, Order)>,
+    models: BTreeMap<ModelId, ModelState>,
+    /// Set while a tick is queued or running, so ticks never accumulate in the mailbox.
+    tick_pending: Arc<AtomicBool>,
+    /// At most one per model. The hook runs for the front entry.
+    scale_requests: VecDeque<(ModelId, ScaleRequest)>,
     tasks: TaskOwner,
 }
 
-/// One model.
 #[derive(Debug)]
-struct Led {
-    plan: Plan,
-    baseline: Baseline,
+struct ModelState {
+    autoscaler: Autoscaler,
+    tracker: DeltaTracker,
 }
 
 impl Actor for Planner {
@@ -147,13 +138,13 @@ impl Actor for Planner {
         myself: ActorRef<PlannerMsg>,
         shared: Arc<PlannerShared>,
     ) -> Result<PlannerState, ActorProcessingErr> {
-        *lock(&shared.board) = Board::default();
+        *lock(&shared.status) = PlannerStatus::default();
         let tasks = TaskOwner::new(2, &myself);
-        let told = Arc::<AtomicBool>::default();
-        if !tasks.tasks().spawn(tick(shared.rules.interval, told.clone(), myself)) {
-            return Err("nobody says when to look".into());
+        let tick_pending = Arc::<AtomicBool>::default();
+        if !tasks.spawner().spawn(run_ticker(shared.config.interval, tick_pending.clone(), myself)) {
+            return Err("failed to spawn the planner ticker".into());
         }
-        Ok(PlannerState { shared, led: BTreeMap::new(), told, orders: VecDeque::new(), tasks })
+        Ok(PlannerState { shared, models: BTreeMap::new(), tick_pending, scale_requests: VecDeque::new(), tasks })
     }
 
     async fn handle(
@@ -163,13 +154,13 @@ impl Actor for Planner {
         state: &mut PlannerState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            PlannerMsg::Look => {
-                state.look().await;
-                state.told.store(false, Ordering::SeqCst);
+            PlannerMsg::Tick => {
+                state.reconcile().await;
+                state.tick_pending.store(false, Ordering::SeqCst);
                 state.run_hook(&myself, false);
             }
-            PlannerMsg::Hooked(model, result) => {
-                state.hooked(&model, result);
+            PlannerMsg::HookFinished(model, result) => {
+                state.on_hook_finished(&model, result);
                 state.run_hook(&myself, true);
             }
         }
@@ -177,13 +168,12 @@ impl Actor for Planner {
     }
 }
 
-/// Says when an interval is over.
-async fn tick(interval: Duration, told: Arc<AtomicBool>, planner: ActorRef<PlannerMsg>) {
+async fn run_ticker(interval: Duration, tick_pending: Arc<AtomicBool>, planner: ActorRef<PlannerMsg>) {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if !told.swap(true, Ordering::SeqCst) && planner.send_message(PlannerMsg::Look).is_err() {
+        if !tick_pending.swap(true, Ordering::SeqCst) && planner.send_message(PlannerMsg::Tick).is_err() {
             return;
         }
     }
@@ -191,163 +181,159 @@ async fn tick(interval: Duration, told: Arc<AtomicBool>, planner: ActorRef<Plann
 
 impl PlannerState {
     fn now(&self) -> Duration {
-        self.shared.began.elapsed()
+        self.shared.started_at.elapsed()
     }
 
-    /// Looks at every model that this node leads.
-    async fn look(&mut self) {
-        let catalog = self.shared.view.catalog();
+    /// Evaluates each model this node leads and applies the decisions.
+    async fn reconcile(&mut self) {
+        let catalog = self.shared.catalog_cache.catalog();
         let routers = live_routers(&catalog);
-        self.lead(&catalog, &routers);
-        if self.led.is_empty() {
+        self.update_leadership(&catalog, &routers);
+        if self.models.is_empty() {
             return;
         }
-        let seen = rpc::seen(self.shared.view.mesh(), &routers).await;
+        let traffic = rpc::fetch_traffic(self.shared.catalog_cache.mesh(), &routers).await;
         let now = self.now();
-        let models: Vec<ModelId> = self.led.keys().cloned().collect();
+        let models: Vec<ModelId> = self.models.keys().cloned().collect();
         for model in models {
-            let Some(raw) = rpc::raw(&self.shared, &catalog, &model, &seen) else { continue };
-            let Some(led) = self.led.get_mut(&model) else { continue };
-            if let Some(worker) = led.plan.draining().cloned()
-                && rpc::is_empty(self.shared.view.mesh(), &worker).await
+            let Some(snapshot) = rpc::build_snapshot(&self.shared, &catalog, &model, &traffic) else { continue };
+            let Some(model_state) = self.models.get_mut(&model) else { continue };
+            if let Some(worker) = model_state.autoscaler.draining_worker().cloned()
+                && rpc::is_drained(self.shared.catalog_cache.mesh(), &worker).await
             {
-                led.plan.emptied(&worker);
+                model_state.autoscaler.on_worker_drained(&worker);
             }
-            let Some(observation) = led.baseline.take(raw, now) else { continue };
-            let outlook = led.plan.look(&observation, now);
-            let carried_out = led.plan.carries_out(&outlook.decision.action);
-            show(&model, &outlook);
-            self.note(&model, &outlook, carried_out);
-            if carried_out {
-                self.carry_out(&model, &outlook, &observation).await;
+            let Some(observation) = model_state.tracker.update(snapshot, now) else { continue };
+            let evaluation = model_state.autoscaler.evaluate(&observation, now);
+            let should_apply = model_state.autoscaler.should_apply(&evaluation.decision.action);
+            publish_metrics(&model, &evaluation);
+            self.record_decision(&model, &evaluation, should_apply);
+            if should_apply {
+                self.apply(&model, &evaluation, &observation).await;
             }
         }
     }
 
-    /// Takes over the models that this node leads now, and leaves those that it does not lead any more.
-    fn lead(&mut self, catalog: &Catalog, routers: &[NodeId]) {
-        let (own, now) = (self.shared.view.mesh().node().clone(), self.now());
-        let leads = |model: &ModelId| rendezvous::rank(model, 0, routers.to_vec()).first() == Some(&own);
+    /// Adds and removes model state to match the current rendezvous ranking.
+    fn update_leadership(&mut self, catalog: &Catalog, routers: &[NodeId]) {
+        let (local_node, now) = (self.shared.catalog_cache.mesh().node().clone(), self.now());
+        let is_leader = |model: &ModelId| rendezvous::rank_routers(model, 0, routers.to_vec()).first() == Some(&local_node);
         let names: BTreeSet<&ModelId> = catalog.models.keys().map(|model| &model.name).collect();
-        let mine: Vec<ModelId> = names.into_iter().filter(|model| leads(model)).take(MODELS_MAX).cloned().collect();
-        let mut board = lock(&self.shared.board);
-        self.led.retain(|model, _| {
-            let stays = mine.contains(model);
-            if !stays {
-                tracing::info!(%model, "another node plans for this model, or nobody needs to");
-                board.forget(model);
-                leave(model);
+        let owned: Vec<ModelId> = names.into_iter().filter(|model| is_leader(model)).take(MAX_MODELS).cloned().collect();
+        let mut status = lock(&self.shared.status);
+        self.models.retain(|model, _| {
+            let is_owned = owned.contains(model);
+            if !is_owned {
+                tracing::info!(%model, "released planner leadership");
+                status.remove_model(model);
+                clear_metrics(model);
             }
-            stays
+            is_owned
         });
-        self.orders.retain(|(model, _)| mine.contains(model));
-        for model in mine {
-            if !self.led.contains_key(&model) {
-                tracing::info!(%model, mode = %self.shared.rules.mode, "this node plans for a model");
-                board.lead(&model, now);
-                let (plan, baseline) = (Plan::new(self.shared.rules, now), Baseline::default());
-                self.led.insert(model, Led { plan, baseline });
+        self.scale_requests.retain(|(model, _)| owned.contains(model));
+        for model in owned {
+            if !self.models.contains_key(&model) {
+                tracing::info!(%model, mode = %self.shared.config.mode, "acquired planner leadership");
+                status.add_model(&model, now);
+                let (autoscaler, tracker) = (Autoscaler::new(self.shared.config, now), DeltaTracker::default());
+                self.models.insert(model, ModelState { autoscaler, tracker });
             }
         }
-        // Far below 2^52, so exact.
-        metrics::gauge!(Metric::PlannerLeads.name()).set(self.led.len() as f64);
+        // The count is far below 2^52, so the cast is exact.
+        metrics::gauge!(Metric::PlannerLeaderModels.name()).set(self.models.len() as f64);
     }
 
-    /// Writes down what was decided, and says so once.
-    fn note(&self, model: &ModelId, outlook: &Outlook, carried_out: bool) {
-        let news = lock(&self.shared.board).note(model, outlook, carried_out, self.now());
-        if news {
-            let outcome = if carried_out { "started" } else { "advised" };
-            let action = outlook.decision.action.label();
+    /// Updates the status, and logs and counts the decision if it is new.
+    fn record_decision(&self, model: &ModelId, evaluation: &Evaluation, should_apply: bool) {
+        let is_new = lock(&self.shared.status).record_evaluation(model, evaluation, should_apply, self.now());
+        if is_new {
+            let outcome = if should_apply { "started" } else { "advised" };
+            let action = evaluation.decision.action.label();
             metrics::counter!(Metric::PlannerDecisions.name(), "action" => action, "outcome" => outcome).increment(1);
-            tracing::info!(%model, action = %outlook.decision.action, reason = outlook.decision.reason, outcome, "planner");
+            tracing::info!(%model, action = %evaluation.decision.action, reason = evaluation.decision.reason, outcome, "planner decision");
         }
     }
 
-    async fn carry_out(&mut self, model: &ModelId, outlook: &Outlook, observation: &Observation) {
-        let mesh = self.shared.view.mesh();
-        let result = match &outlook.decision.action {
-            Action::Hold => return,
-            Action::Switch { worker, to, .. } => rpc::set_role(mesh, worker, *to).await,
-            Action::Drain { worker, .. } => rpc::drain(mesh, worker).await.map(|_| ()),
-            Action::Scale { .. } => {
+    async fn apply(&mut self, model: &ModelId, evaluation: &Evaluation, observation: &Observation) {
+        let mesh = self.shared.catalog_cache.mesh();
+        let result = match &evaluation.decision.action {
+            ScalingAction::Hold => return,
+            ScalingAction::Switch { worker, to, .. } => rpc::set_role(mesh, worker, *to).await,
+            ScalingAction::Drain { worker, .. } => rpc::drain(mesh, worker).await.map(|_| ()),
+            ScalingAction::Scale { .. } => {
                 let leader = mesh.node();
-                let order =
-                    Order::new(model, leader, &outlook.decision, observation, lock(&self.shared.board).number());
-                self.orders.push_back((model.clone(), order));
+                let request =
+                    ScaleRequest::new(model, leader, &evaluation.decision, observation, lock(&self.shared.status).next_request_id());
+                self.scale_requests.push_back((model.clone(), request));
                 return;
             }
         };
-        self.carried_out(model, result);
+        self.record_result(model, result);
     }
 
-    /// What was begun was done, or not.
-    fn carried_out(&mut self, model: &ModelId, result: Result<(), String>) {
+    fn record_result(&mut self, model: &ModelId, result: Result<(), String>) {
         let now = self.now();
-        let Some(led) = self.led.get_mut(model) else { return };
+        let Some(model_state) = self.models.get_mut(model) else { return };
         match &result {
-            Ok(()) => led.plan.done(now),
+            Ok(()) => model_state.autoscaler.on_action_succeeded(now),
             Err(error) => {
-                tracing::warn!(%model, error, "what the planner decided was not done");
-                led.plan.failed(now);
+                tracing::warn!(%model, error, "failed to apply planner decision");
+                model_state.autoscaler.on_action_failed(now);
             }
         }
-        lock(&self.shared.board).ended(model, result);
+        lock(&self.shared.status).record_result(model, result);
     }
 
-    /// Runs the hook for the first order, one at a time. `free` says that the one before has ended.
-    fn run_hook(&mut self, myself: &ActorRef<PlannerMsg>, free: bool) {
-        let running = self.orders.front().is_some_and(|(_, order)| order.runs());
-        if running && !free {
+    /// Starts the hook for the next request unless a hook is still running.
+    fn run_hook(&mut self, myself: &ActorRef<PlannerMsg>, previous_finished: bool) {
+        let running = self.scale_requests.front().is_some_and(|(_, request)| request.is_running());
+        if running && !previous_finished {
             return;
         }
         let Some(hook) = self.shared.hook.clone() else { return };
-        let Some((model, order)) = self.orders.front_mut() else { return };
-        order.begin();
-        let (model, text, planner) = (model.clone(), order.json(), myself.clone());
-        let running = async move {
-            let result = hook.run(text).await;
+        let Some((model, request)) = self.scale_requests.front_mut() else { return };
+        request.mark_running();
+        let (model, payload, planner) = (model.clone(), request.to_json(), myself.clone());
+        let task = async move {
+            let result = hook.run(payload).await;
             let outcome = if result.is_ok() { "ok" } else { "failed" };
-            metrics::counter!(Metric::PlannerHooks.name(), "outcome" => outcome).increment(1);
-            // A planner that has ended needs no answer.
-            planner.send_message(PlannerMsg::Hooked(model, result)).ok();
+            metrics::counter!(Metric::PlannerHookRuns.name(), "outcome" => outcome).increment(1);
+            planner.send_message(PlannerMsg::HookFinished(model, result)).ok();
         };
-        if !self.tasks.tasks().spawn(running)
-            && let Some((model, _)) = self.orders.pop_front()
+        if !self.tasks.spawner().spawn(task)
+            && let Some((model, _)) = self.scale_requests.pop_front()
         {
-            self.carried_out(&model, Err("the hook was not started: another one has not ended".to_owned()));
+            self.record_result(&model, Err("failed to start scaling hook: the previous invocation is still running".to_owned()));
         }
     }
 
-    fn hooked(&mut self, model: &ModelId, result: Result<(), String>) {
-        self.orders.retain(|(known, order)| known != model || !order.runs());
-        self.carried_out(model, result);
+    fn on_hook_finished(&mut self, model: &ModelId, result: Result<(), String>) {
+        self.scale_requests.retain(|(queued_model, request)| queued_model != model || !request.is_running());
+        self.record_result(model, result);
     }
 }
 
-/// Nodes with a router that can lead; those that failed a probe only when there is no other.
+/// Returns the leader candidates: healthy routers, or suspect ones if none is healthy.
 fn live_routers(catalog: &Catalog) -> Vec<NodeId> {
-    if catalog.routers.is_empty() { catalog.routers_suspect.clone() } else { catalog.routers.clone() }
+    if catalog.routers.is_empty() { catalog.suspect_routers.clone() } else { catalog.routers.clone() }
 }
 
-/// Shows what is wanted.
-fn show(model: &ModelId, outlook: &Outlook) {
-    for role in [Role::Both, Role::Prefill, Role::Decode] {
+fn publish_metrics(model: &ModelId, evaluation: &Evaluation) {
+    for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
         let labels = [("model", model.to_string()), ("role", role.to_string())];
-        metrics::gauge!(Metric::PlannerWanted.name(), &labels).set(f64::from(outlook.wanted.count(role)));
+        metrics::gauge!(Metric::PlannerDesiredReplicas.name(), &labels).set(f64::from(evaluation.desired.count(role)));
     }
-    metrics::gauge!(Metric::PlannerPressure.name(), "model" => model.to_string()).set(outlook.pressure);
+    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string()).set(evaluation.load_ratio);
 }
 
-/// Another node shows it now.
-fn leave(model: &ModelId) {
-    for role in [Role::Both, Role::Prefill, Role::Decode] {
+fn clear_metrics(model: &ModelId) {
+    for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
         let labels = [("model", model.to_string()), ("role", role.to_string())];
-        metrics::gauge!(Metric::PlannerWanted.name(), &labels).set(0.0);
+        metrics::gauge!(Metric::PlannerDesiredReplicas.name(), &labels).set(0.0);
     }
-    metrics::gauge!(Metric::PlannerPressure.name(), "model" => model.to_string()).set(0.0);
+    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string()).set(0.0);
 }
 
-fn lock(board: &Mutex<Board>) -> MutexGuard<'_, Board> {
-    board.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(status: &Mutex<PlannerStatus>) -> MutexGuard<'_, PlannerStatus> {
+    status.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,4 @@
-//! What a planner asks of other nodes, and what it answers.
-//!
-//! Bounds: [`ANSWER_MAX`] for each answer, [`ASKED_AT_ONCE`] routers at a time.
+//! Planner RPCs: metrics collection, worker commands and the status endpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,97 +11,95 @@ use serde::Serialize;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
 
 use super::PlannerShared;
-use super::policy::Raw;
-use starling_router::stats::traffic::SeenAll;
-use super::policy::WorkerSeen;
-use starling_protocol::disagg::Role;
+use super::policy::CounterSnapshot;
+use starling_router::stats::traffic::TrafficSnapshot;
+use super::policy::WorkerObservation;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogWorker;
 use starling_sdk::Endpoint;
 use crate::worker::commands;
 
-/// Longest wait for one answer.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-const ASKED_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_RPCS: usize = 16;
 
-/// What every router has seen; `None` of one that did not answer.
-pub(super) type SeenBy = BTreeMap<NodeId, Option<SeenAll>>;
+/// Counters by router; `None` if the router did not respond.
+pub(super) type TrafficByRouter = BTreeMap<NodeId, Option<TrafficSnapshot>>;
 
-/// Answers what this node's router has seen, and what its planner said.
+/// Registers the router traffic and planner status handlers.
 pub(super) fn serve(shared: &Arc<PlannerShared>) {
-    let mesh = shared.view.mesh().clone();
-    let own = shared.clone();
+    let mesh = shared.catalog_cache.mesh().clone();
+    let planner = shared.clone();
     traffic_endpoint(&mesh).serve_unlisted(move |()| {
-        let shard = own.shard.clone();
-        async move { shard.seen().await.ok_or_else(|| Fault::new(FaultKind::Unavailable, "the router shard is starting")) }
+        let shard = planner.shard.clone();
+        async move { shard.traffic().await.ok_or_else(|| RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting")) }
     });
-    let own = shared.clone();
-    let rows = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
-        Box::pin(std::future::ready(encode(&own.rows())))
+    let planner = shared.clone();
+    let status_handler = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
+        Box::pin(std::future::ready(encode(&planner.model_statuses())))
     };
-    mesh.serve_op(endpoints::OP_PLAN, Arc::new(rows));
+    mesh.serve_op(endpoints::OP_PLAN, Arc::new(status_handler));
 }
 
-fn traffic_endpoint(mesh: &Mesh) -> Endpoint<(), SeenAll> {
+fn traffic_endpoint(mesh: &Mesh) -> Endpoint<(), TrafficSnapshot> {
     Endpoint::new(mesh, endpoints::router_traffic())
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
+fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     let bytes = rmp_serde::to_vec_named(value);
-    bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+    bytes.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }
 
-/// Asks every router what it has seen.
-pub(super) async fn seen(mesh: &Mesh, routers: &[NodeId]) -> SeenBy {
-    let ask = |router: NodeId| async move {
-        let told = traffic_endpoint(mesh).client().on_node(&router).deadline(ANSWER_MAX).unary(&()).await;
-        let told = told.inspect_err(|error| tracing::debug!(%router, %error, "a router does not tell what it has seen"));
-        (router, told.ok())
+pub(super) async fn fetch_traffic(mesh: &Mesh, routers: &[NodeId]) -> TrafficByRouter {
+    let fetch = |router: NodeId| async move {
+        let response = traffic_endpoint(mesh).client().on_node(&router).deadline(RPC_TIMEOUT).unary(&()).await;
+        let response = response.inspect_err(|error| tracing::debug!(%router, %error, "failed to fetch router traffic counters"));
+        (router, response.ok())
     };
-    futures::stream::iter(routers.iter().cloned().map(ask)).buffer_unordered(ASKED_AT_ONCE).collect().await
+    futures::stream::iter(routers.iter().cloned().map(fetch)).buffer_unordered(MAX_CONCURRENT_RPCS).collect().await
 }
 
-/// What is known of a model now; `None` of one that nobody serves.
-pub(super) fn raw(shared: &PlannerShared, catalog: &Catalog, model: &ModelId, seen: &SeenBy) -> Option<Raw> {
+/// Collects a model's counters, or returns `None` if the model is not in the catalog.
+pub(super) fn build_snapshot(shared: &PlannerShared, catalog: &Catalog, model: &ModelId, traffic: &TrafficByRouter) -> Option<CounterSnapshot> {
     // The planner sizes the model as a whole, across versions.
     let (_, largest) = catalog.versions(model).max_by_key(|(_, served)| served.workers.len())?;
     let mut workers: Vec<&CatalogWorker> = catalog.versions(model).flat_map(|(_, served)| &served.workers).collect();
     workers.sort_by_key(|worker| &worker.id);
-    let routers = seen.iter().map(|(router, told)| (router.clone(), told.as_ref().map(|told| told.of(model))));
-    let lives = || workers.iter().map(|worker| (&worker.id, worker.incarnation));
-    let told = shared.shard.knowledge.survey(lives(), &[]);
-    let snapshot = shared.view.mesh().snapshot();
-    let worker = |(worker, told): (&CatalogWorker, _)| worker_seen(&snapshot, worker, told);
-    let workers = workers.iter().copied().zip(told).map(worker).collect();
-    Some(Raw { routers: routers.collect(), workers, block_tokens: largest.card.block_tokens })
+    let routers = traffic.iter().map(|(router, counters)| (router.clone(), counters.as_ref().map(|counters| counters.for_model(model))));
+    let incarnations = || workers.iter().map(|worker| (&worker.id, worker.incarnation));
+    let statuses = shared.shard.index.worker_statuses(incarnations(), &[]);
+    let snapshot = shared.catalog_cache.mesh().snapshot();
+    let worker = |(worker, status): (&CatalogWorker, _)| observe_worker(&snapshot, worker, status);
+    let workers = workers.iter().copied().zip(statuses).map(worker).collect();
+    Some(CounterSnapshot { routers: routers.collect(), workers, block_size: largest.card.block_size })
 }
 
-fn worker_seen(
+fn observe_worker(
     snapshot: &Snapshot,
     worker: &CatalogWorker,
-    told: Option<crate::indexer::handle::WorkerStatus>,
-) -> WorkerSeen {
-    let sound = told.as_ref().is_some_and(|told| told.sound && told.report.is_some()) && !worker.suspect;
-    let report = told.and_then(|told| told.report).map(|(_, report)| report);
+    status: Option<crate::indexer::handle::WorkerStatus>,
+) -> WorkerObservation {
+    let healthy = status.as_ref().is_some_and(|status| status.is_healthy && status.report.is_some()) && !worker.suspect;
+    let report = status.and_then(|status| status.report).map(|(_, report)| report);
     let load = report.as_ref().map(|report| report.load).unwrap_or_default();
-    WorkerSeen {
+    WorkerObservation {
         id: worker.id.clone(),
         incarnation: worker.incarnation,
         role: worker.role,
-        sound,
-        removable: stands_alone(snapshot, &worker.id),
+        healthy,
+        removable: has_dedicated_process(snapshot, &worker.id),
         rates: report.and_then(|report| report.rates),
-        sequences_max: worker.limits.sequences_max,
-        step_tokens: worker.limits.batch_tokens_max,
+        max_num_seqs: worker.limits.max_num_seqs,
+        max_num_batched_tokens: worker.limits.max_num_batched_tokens,
         blocks: worker.limits.kv_blocks,
         blocks_pinned: load.blocks_pinned,
         running: load.running,
@@ -114,26 +110,25 @@ fn worker_seen(
     }
 }
 
-/// Whether a worker's node does nothing else.
-fn stands_alone(snapshot: &Snapshot, worker: &WorkerId) -> bool {
+/// Returns whether the worker's node runs no other worker or role.
+fn has_dedicated_process(snapshot: &Snapshot, worker: &WorkerId) -> bool {
     snapshot.node(&worker.node).is_some_and(|view| {
         let workers = view.record.instances.iter().filter(|instance| instance.kind == InstanceKind::Worker);
         view.record.roles == ["worker"] && workers.count() == 1
     })
 }
 
-/// Gives a worker a role.
-pub(super) async fn set_role(mesh: &Mesh, worker: &WorkerId, role: Role) -> Result<(), String> {
-    commands::send(commands::set_role(mesh), worker, role, ANSWER_MAX).await.map_err(|fault| fault.to_string())?;
+pub(super) async fn set_role(mesh: &Mesh, worker: &WorkerId, role: WorkerRole) -> Result<(), String> {
+    commands::send(commands::set_role(mesh), worker, role, RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
     Ok(())
 }
 
-/// Drains a worker; the requests that it has still.
+/// Drains a worker and returns its remaining request count.
 pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, String> {
-    commands::send(commands::drain(mesh), worker, (), ANSWER_MAX).await.map_err(|fault| fault.to_string())
+    commands::send(commands::drain(mesh), worker, (), RPC_TIMEOUT).await.map_err(|error| error.to_string())
 }
 
-/// Whether a worker that is being drained has nothing to do any more, or is gone.
-pub(super) async fn is_empty(mesh: &Mesh, worker: &WorkerId) -> bool {
+/// Returns whether a draining worker is idle or has left the cluster.
+pub(super) async fn is_drained(mesh: &Mesh, worker: &WorkerId) -> bool {
     mesh.snapshot().node(&worker.node).is_none() || drain(mesh, worker).await == Ok(0)
 }

@@ -1,9 +1,9 @@
-//! Tells a program of the operator's how many workers are wanted: it starts and stops them.
+//! Runs the operator's scaling hook, an executable that starts and stops workers.
 //!
-//! The program is started for each order, without a shell and without arguments, with the environment of the node. One JSON
-//! document comes on its standard input, which then ends. It should bring the number of workers to what is wanted, or make
-//! whoever does so know, and end with 0; what it writes to standard error goes to the log. The same order may come again.
-//! Called by the planner, one at a time. Bounds: [`Hook::limit`], after which it is killed; [`SAID_MAX`] bytes of what it says.
+//! The hook runs once per request, without a shell or arguments, and inherits the node's
+//! environment. It reads one JSON document from stdin and should exit with 0 after applying or
+//! forwarding the desired replica counts. Its stderr is logged. Requests may repeat, so the hook
+//! must be idempotent.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -18,156 +18,156 @@ use tokio::process::Child;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::policy::Action;
-use super::policy::Decision;
-use super::policy::Fleet;
+use super::policy::ScalingAction;
+use super::policy::ScalingDecision;
+use super::policy::ReplicaCounts;
 use super::policy::Observation;
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 
-/// Version of the document. A field is only ever added; what has another meaning gets another number.
+/// JSON schema version. Adding a field keeps the version; changing a field's meaning bumps it.
 pub const VERSION: u32 = 1;
 
 /// Bytes of standard error that are logged.
-pub const SAID_MAX: u64 = 16 * 1024;
+pub const MAX_STDERR_BYTES: u64 = 16 * 1024;
 
-/// How long a program that has ended is still listened to.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// How long to keep reading stderr after the hook exits.
+const STDERR_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A program, and how long it may take.
+/// An executable that applies desired replica counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hook {
-    /// The program.
+pub struct ScalingHook {
+    /// Path to the executable.
     pub path: PathBuf,
-    /// Longest time it may run.
-    pub limit: Duration,
+    /// Time after which the hook is killed.
+    pub time_limit: Duration,
 }
 
-/// One document; see [`Order::json`].
+/// The hook's input. The JSON field names are an external contract; see [`Self::to_json`].
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Order {
+pub(super) struct ScaleRequest {
     version: u32,
     id: String,
     model: String,
     leader: String,
     reason: String,
-    roles: Vec<Count>,
+    roles: Vec<RoleReplicas>,
     remove: Vec<String>,
-    workers: Vec<Present>,
+    workers: Vec<HookWorker>,
     #[serde(skip)]
-    runs: bool,
+    is_running: bool,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Count {
-    role: Role,
-    now: u32,
-    wanted: u32,
+struct RoleReplicas {
+    role: WorkerRole,
+    #[serde(rename = "now")]
+    current: u32,
+    #[serde(rename = "wanted")]
+    desired: u32,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Present {
+struct HookWorker {
     worker: String,
-    role: Role,
-    sound: bool,
+    role: WorkerRole,
+    #[serde(rename = "sound")]
+    healthy: bool,
 }
 
-impl Order {
-    /// What a decision to have another number of workers asks for.
+impl ScaleRequest {
     pub(super) fn new(
         model: &ModelId,
         leader: &NodeId,
-        decision: &Decision,
+        decision: &ScalingDecision,
         observation: &Observation,
-        number: u64,
+        sequence: u64,
     ) -> Self {
-        let now = Fleet::of_all(&observation.workers);
-        let (wanted, remove) = match &decision.action {
-            Action::Scale { wanted, remove } => (*wanted, remove.as_slice()),
-            _ => (now, &[][..]),
+        let current = ReplicaCounts::from_workers(&observation.workers);
+        let (desired, remove) = match &decision.action {
+            ScalingAction::Scale { desired, remove } => (*desired, remove.as_slice()),
+            _ => (current, &[][..]),
         };
-        let count = |role: Role| Count { role, now: now.count(role), wanted: wanted.count(role) };
-        let present = observation.workers.iter();
-        let present =
-            present.map(|one| Present { worker: one.id.to_string(), role: one.role, sound: one.sound }).collect();
+        let count = |role: WorkerRole| RoleReplicas { role, current: current.count(role), desired: desired.count(role) };
+        let workers = observation.workers.iter();
+        let workers =
+            workers.map(|worker| HookWorker { worker: worker.id.to_string(), role: worker.role, healthy: worker.healthy }).collect();
         Self {
             version: VERSION,
-            id: format!("{leader}-{number}"),
+            id: format!("{leader}-{sequence}"),
             model: model.to_string(),
             leader: leader.to_string(),
             reason: decision.reason.clone(),
-            roles: [Role::Both, Role::Prefill, Role::Decode].map(count).into(),
+            roles: [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode].map(count).into(),
             remove: remove.iter().map(ToString::to_string).collect(),
-            workers: present,
-            runs: false,
+            workers,
+            is_running: false,
         }
     }
 
-    /// It is being carried out.
-    pub(super) fn begin(&mut self) {
-        self.runs = true;
+    pub(super) fn mark_running(&mut self) {
+        self.is_running = true;
     }
 
-    /// Whether it is.
-    pub(super) fn runs(&self) -> bool {
-        self.runs
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running
     }
 
-    /// The document:
+    /// Serializes the request.
     ///
-    /// | field | what |
+    /// | field | meaning |
     /// |---|---|
     /// | `version` | [`VERSION`] |
-    /// | `id` | another text for every order of one leader's life |
-    /// | `model`, `leader` | the model, and the node that decided |
-    /// | `reason` | why, for people |
-    /// | `roles` | for `both`, `prefill` and `decode`: `now` workers that take requests, `wanted` that should |
-    /// | `remove` | workers that were drained for this order, `NODE/INDEX`: stop these, each is its process's only one |
-    /// | `workers` | those that take requests: `worker`, `role`, `sound` (whether it is heard and works) |
-    pub(super) fn json(&self) -> Result<String, String> {
+    /// | `id` | request ID, unique until the leader's planner restarts |
+    /// | `model`, `leader` | the model and the deciding node |
+    /// | `reason` | human-readable explanation |
+    /// | `roles` | current (`now`) and desired (`wanted`) replicas for `both`, `prefill`, `decode` |
+    /// | `remove` | drained workers to stop, as `NODE/INDEX`; each has a dedicated process |
+    /// | `workers` | workers accepting requests: `worker`, `role`, `sound` (healthy) |
+    pub(super) fn to_json(&self) -> Result<String, String> {
         serde_json::to_string(self).map_err(|error| error.to_string())
     }
 }
 
-impl Hook {
-    /// Runs the program once with a document.
+impl ScalingHook {
+    /// Runs the hook with `document` on stdin.
     pub(super) async fn run(&self, document: Result<String, String>) -> Result<(), String> {
         let document = document?;
         let path = self.path.display();
         let mut command = Command::new(&self.path);
-        // Killed when this future is dropped: with the planner, or when its time is over.
+        // `kill_on_drop` stops the hook on timeout or planner shutdown.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-        let child = command.spawn().map_err(|error| format!("{path} does not start: {error}"))?;
-        let ended = timeout(self.limit, talk(child, &document)).await;
-        let (code, said) = ended.map_err(|_| format!("{path} has not ended within {} s", self.limit.as_secs()))??;
-        for line in said.lines().filter(|line| !line.trim().is_empty()) {
+        let child = command.spawn().map_err(|error| format!("failed to start {path}: {error}"))?;
+        let result = timeout(self.time_limit, communicate(child, &document)).await;
+        let (code, stderr_output) = result.map_err(|_| format!("{path} timed out after {} s", self.time_limit.as_secs()))??;
+        for line in stderr_output.lines().filter(|line| !line.trim().is_empty()) {
             tracing::info!(hook = %path, "{line}");
         }
-        let last = || said.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("nothing").to_owned();
+        let last_line = || stderr_output.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("no stderr output").to_owned();
         match code {
             Some(0) => Ok(()),
-            Some(code) => Err(format!("{path} ended with {code}, saying: {}", last())),
+            Some(code) => Err(format!("{path} exited with code {code}: {}", last_line())),
             None => Err(format!("{path} was killed by a signal")),
         }
     }
 }
 
-/// Gives a program its document; how it ended, and what it said.
-async fn talk(mut child: Child, document: &str) -> Result<(Option<i32>, String), String> {
-    let (input, errors) = (child.stdin.take(), child.stderr.take());
+/// Writes `document` to the child's stdin and returns its exit code and stderr.
+async fn communicate(mut child: Child, document: &str) -> Result<(Option<i32>, String), String> {
+    let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
     let write = async {
-        if let Some(mut input) = input {
-            // A program that does not read knows what it does: its exit code counts.
-            input.write_all(document.as_bytes()).await.ok();
-            input.write_all(b"\n").await.ok();
+        if let Some(mut stdin) = stdin {
+            // A hook may ignore stdin; only its exit code matters.
+            stdin.write_all(document.as_bytes()).await.ok();
+            stdin.write_all(b"\n").await.ok();
         }
     };
-    let mut said = Vec::new();
-    let ends = async {
+    let mut stderr_output = Vec::new();
+    let wait_for_exit = async {
         let reading = async {
-            if let Some(mut errors) = errors {
-                (&mut errors).take(SAID_MAX).read_to_end(&mut said).await.ok();
-                // What is more is not kept, and must not stop it.
-                tokio::io::copy(&mut errors, &mut tokio::io::sink()).await.ok();
+            if let Some(mut stderr) = stderr {
+                (&mut stderr).take(MAX_STDERR_BYTES).read_to_end(&mut stderr_output).await.ok();
+                // Discard the rest so the hook never blocks on a full pipe.
+                tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await.ok();
             }
         };
         tokio::pin!(reading);
@@ -179,12 +179,12 @@ async fn talk(mut child: Child, document: &str) -> Result<(Option<i32>, String),
             }
         };
         if !all_read {
-            // What it started may hold its standard error open for ever.
-            timeout(LAST_WORDS, &mut reading).await.ok();
+            // The hook's children may hold stderr open indefinitely.
+            timeout(STDERR_DRAIN_TIMEOUT, &mut reading).await.ok();
         }
         status
     };
-    let ((), status) = tokio::join!(write, ends);
+    let ((), status) = tokio::join!(write, wait_for_exit);
     let code = status.map_err(|error| error.to_string())?.code();
-    Ok((code, String::from_utf8_lossy(&said).into_owned()))
+    Ok((code, String::from_utf8_lossy(&stderr_output).into_owned()))
 }

@@ -1,6 +1,4 @@
-//! What a planner said last, for whoever wants to see it.
-//!
-//! Written by the actor, read by its node's answers. Bounds: [`PAST_MAX`] decisions a model.
+//! Planner status: the latest evaluation and recent decisions for each model.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -11,151 +9,150 @@ use serde::Serialize;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 
-use super::policy::Action;
-use super::policy::Mode;
-use super::policy::Outlook;
-use super::policy::Rules;
+use super::policy::ScalingAction;
+use super::policy::PlannerMode;
+use super::policy::Evaluation;
+use super::policy::AutoscalerConfig;
 
-/// Decisions remembered of each model.
-pub const PAST_MAX: usize = 16;
+/// Maximum decisions retained per model.
+pub const MAX_HISTORY: usize = 16;
 
-/// One model as its leader sees it.
+/// A model's autoscaling status, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct PlanRow {
-    /// Which.
+pub struct ModelScalingStatus {
+    /// Model name.
     pub model: String,
-    /// The node that plans for it.
+    /// Node that runs the model's autoscaler.
     pub leader: String,
-    /// What becomes of decisions.
-    pub mode: Mode,
-    /// For how long it has led, seconds.
-    pub leads_secs: u64,
-    /// How long ago it looked last, seconds; `None` before the first whole interval.
-    pub looked_secs: Option<u64>,
-    /// Between two looks, seconds.
+    /// Whether decisions are applied.
+    pub mode: PlannerMode,
+    /// Seconds since the node became leader.
+    pub leader_secs: u64,
+    /// Seconds since the last evaluation; `None` before the first full interval.
+    pub evaluation_age_secs: Option<u64>,
+    /// Seconds between evaluations.
     pub interval_secs: u64,
-    /// Time to the first token to keep, milliseconds.
+    /// Target time to first token, in milliseconds.
     pub ttft_ms: f64,
-    /// Time between two tokens to keep, milliseconds.
+    /// Target inter-token latency, in milliseconds.
     pub itl_ms: f64,
-    /// Workers of each side at least.
+    /// Minimum replicas per phase.
     pub min: u32,
-    /// Workers in all at most.
+    /// Maximum replicas across all roles.
     pub max: u32,
-    /// How the next interval is guessed.
+    /// Load predictor name.
     pub predictor: String,
-    /// There is something that starts and stops workers.
+    /// Whether a scaling hook is configured.
     pub hook: bool,
-    /// What it saw and decided last.
-    pub outlook: Option<Outlook>,
-    /// Its last decisions to do something, newest first.
-    pub past: Vec<PastRow>,
+    /// Latest evaluation.
+    #[serde(rename = "outlook")]
+    pub evaluation: Option<Evaluation>,
+    /// Recent decisions other than holds, newest first.
+    #[serde(rename = "past")]
+    pub history: Vec<ScalingEvent>,
 }
 
-/// One decision to do something.
+/// A past scaling decision and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PastRow {
-    /// How long ago it was taken, seconds.
+pub struct ScalingEvent {
+    /// Seconds since the decision.
     pub ago_secs: u64,
-    /// What, in words.
+    /// Human-readable action.
     pub action: String,
-    /// Why, in words.
+    /// Human-readable explanation.
     pub reason: String,
-    /// `advised`, `begun`, `done`, or `failed: ` and why.
+    /// `advised`, `started`, `done` or `failed: <error>`.
     pub outcome: String,
 }
 
 #[derive(Debug)]
-struct Past {
+struct HistoryEntry {
     at: Duration,
-    action: Action,
+    action: ScalingAction,
     reason: String,
     outcome: String,
 }
 
 #[derive(Debug)]
-struct Entry {
-    since: Duration,
-    looked: Option<(Duration, Outlook)>,
+struct ModelEntry {
+    leader_since: Duration,
+    last_evaluation: Option<(Duration, Evaluation)>,
     /// Newest first.
-    past: VecDeque<Past>,
+    history: VecDeque<HistoryEntry>,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Board {
-    entries: BTreeMap<ModelId, Entry>,
-    orders: u64,
+pub(super) struct PlannerStatus {
+    entries: BTreeMap<ModelId, ModelEntry>,
+    last_request_id: u64,
 }
 
-impl Board {
-    /// This node leads a model from now on.
-    pub(super) fn lead(&mut self, model: &ModelId, now: Duration) {
-        self.entries.insert(model.clone(), Entry { since: now, looked: None, past: VecDeque::new() });
+impl PlannerStatus {
+    pub(super) fn add_model(&mut self, model: &ModelId, now: Duration) {
+        self.entries.insert(model.clone(), ModelEntry { leader_since: now, last_evaluation: None, history: VecDeque::new() });
     }
 
-    /// It does not any more.
-    pub(super) fn forget(&mut self, model: &ModelId) {
+    pub(super) fn remove_model(&mut self, model: &ModelId) {
         self.entries.remove(model);
     }
 
-    /// A number that no other order of this life has.
-    pub(super) fn number(&mut self) -> u64 {
-        self.orders += 1;
-        self.orders
+    /// Returns a scale request ID that is unique until the actor restarts.
+    pub(super) fn next_request_id(&mut self) -> u64 {
+        self.last_request_id += 1;
+        self.last_request_id
     }
 
-    /// Takes what a look came to. True when it says to do something that was not said before.
-    pub(super) fn note(&mut self, model: &ModelId, outlook: &Outlook, carried_out: bool, now: Duration) -> bool {
+    /// Stores an evaluation and returns whether it entered the history. Holds and repeated
+    /// recommendations do not.
+    pub(super) fn record_evaluation(&mut self, model: &ModelId, evaluation: &Evaluation, applied: bool, now: Duration) -> bool {
         let Some(entry) = self.entries.get_mut(model) else { return false };
-        let before = entry.looked.replace((now, outlook.clone()));
-        let action = &outlook.decision.action;
-        let said = before.is_some_and(|(_, before)| before.decision.action == *action);
-        if *action == Action::Hold || (said && !carried_out) {
+        let previous = entry.last_evaluation.replace((now, evaluation.clone()));
+        let action = &evaluation.decision.action;
+        let is_repeat = previous.is_some_and(|(_, previous)| previous.decision.action == *action);
+        if *action == ScalingAction::Hold || (is_repeat && !applied) {
             return false;
         }
-        let outcome = if carried_out { "started" } else { "advised" }.to_owned();
-        let reason = outlook.decision.reason.clone();
-        entry.past.push_front(Past { at: now, action: action.clone(), reason, outcome });
-        entry.past.truncate(PAST_MAX);
+        let outcome = if applied { "started" } else { "advised" }.to_owned();
+        let reason = evaluation.decision.reason.clone();
+        entry.history.push_front(HistoryEntry { at: now, action: action.clone(), reason, outcome });
+        entry.history.truncate(MAX_HISTORY);
         true
     }
 
-    /// What was begun last was done, or not.
-    pub(super) fn ended(&mut self, model: &ModelId, result: Result<(), String>) {
-        let newest = self.entries.get_mut(model).and_then(|entry| entry.past.front_mut());
-        if let Some(past) = newest.filter(|past| past.outcome == "started") {
-            past.outcome = match result {
+    /// Records the outcome of the most recently started action.
+    pub(super) fn record_result(&mut self, model: &ModelId, result: Result<(), String>) {
+        let newest = self.entries.get_mut(model).and_then(|entry| entry.history.front_mut());
+        if let Some(event) = newest.filter(|event| event.outcome == "started") {
+            event.outcome = match result {
                 Ok(()) => "done".to_owned(),
                 Err(error) => format!("failed: {error}"),
             };
         }
     }
 
-    /// All of it.
-    pub(super) fn rows(&self, leader: &NodeId, rules: &Rules, now: Duration) -> Vec<PlanRow> {
+    pub(super) fn model_statuses(&self, leader: &NodeId, config: &AutoscalerConfig, now: Duration) -> Vec<ModelScalingStatus> {
         let ago = |at: Duration| now.saturating_sub(at).as_secs();
-        let past = |past: &Past| PastRow {
-            ago_secs: ago(past.at),
-            action: past.action.to_string(),
-            reason: past.reason.clone(),
-            outcome: past.outcome.clone(),
+        let to_event = |event: &HistoryEntry| ScalingEvent {
+            ago_secs: ago(event.at),
+            action: event.action.to_string(),
+            reason: event.reason.clone(),
+            outcome: event.outcome.clone(),
         };
-        let row = |(model, entry): (&ModelId, &Entry)| PlanRow {
+        let row = |(model, entry): (&ModelId, &ModelEntry)| ModelScalingStatus {
             model: model.to_string(),
             leader: leader.to_string(),
-            mode: rules.mode,
-            leads_secs: ago(entry.since),
-            looked_secs: entry.looked.as_ref().map(|(at, _)| ago(*at)),
-            interval_secs: rules.interval.as_secs(),
-            ttft_ms: rules.ttft_ms,
-            itl_ms: rules.itl_ms,
-            min: rules.min,
-            max: rules.max,
-            predictor: rules.predictor.to_string(),
-            hook: rules.scales,
-            outlook: entry.looked.as_ref().map(|(_, outlook)| outlook.clone()),
-            past: entry.past.iter().map(past).collect(),
+            mode: config.mode,
+            leader_secs: ago(entry.leader_since),
+            evaluation_age_secs: entry.last_evaluation.as_ref().map(|(at, _)| ago(*at)),
+            interval_secs: config.interval.as_secs(),
+            ttft_ms: config.ttft_ms,
+            itl_ms: config.itl_ms,
+            min: config.min_replicas,
+            max: config.max_replicas,
+            predictor: config.predictor.to_string(),
+            hook: config.can_scale,
+            evaluation: entry.last_evaluation.as_ref().map(|(_, evaluation)| evaluation.clone()),
+            history: entry.history.iter().map(to_event).collect(),
         };
         self.entries.iter().map(row).collect()
     }

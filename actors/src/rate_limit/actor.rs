@@ -1,10 +1,8 @@
-//! Grants leases on the budgets of the tenants that this node owns.
+//! Actor that grants quota leases for the tenants this node owns.
 //!
-//! Parent: `router` supervisor. Children: none.
-//! Mailbox: one question a tenant and client at a time; a busy client asks about once a second.
-//! Owns: the buckets of [`super::quota::server`]. Never: decides whose node owns a tenant; clients do, by rendezvous.
-//! If it dies: the next life begins with full buckets, which is one life of an owner more in the bound of
-//! [`super::quota`]; clients that ask meanwhile take their own part.
+//! Clients select the owner by rendezvous hashing; the actor does not check ownership. A restart
+//! refills all buckets, adding one burst to the bound in [`super::quota`]. Clients fall back to
+//! their local share while the actor is down.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -15,79 +13,75 @@ use ractor::ActorRef;
 use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_metrics::Metric;
 
-use super::quota::Lease;
-use super::quota::LeaseAsk;
-use super::quota::server::Owner;
+use super::quota::QuotaLease;
+use super::quota::LeaseRequest;
+use super::quota::server::QuotaServer;
 use starling_protocol::endpoints;
 use starling_sdk::Endpoint;
 
-/// Longest wait for the actor; a grant takes microseconds.
-const GRANT_MAX: Duration = Duration::from_secs(1);
+/// Timeout of the actor call. A grant normally takes microseconds.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What it is asked.
 #[derive(Debug)]
-pub(crate) enum BudgetMsg {
-    /// For a lease.
-    Lease(LeaseAsk, RpcReplyPort<Lease>),
+pub(crate) enum QuotaMsg {
+    Lease(LeaseRequest, RpcReplyPort<QuotaLease>),
 }
 
-impl ractor::Message for BudgetMsg {}
+impl ractor::Message for QuotaMsg {}
 
-/// The actor.
-pub(crate) struct BudgetOwner;
+pub(crate) struct QuotaActor;
 
-/// What one life owns.
-pub(crate) struct BudgetState {
-    owner: Owner,
-    began: Instant,
+pub(crate) struct QuotaActorState {
+    server: QuotaServer,
+    started_at: Instant,
 }
 
-impl Actor for BudgetOwner {
-    type Msg = BudgetMsg;
-    type State = BudgetState;
+impl Actor for QuotaActor {
+    type Msg = QuotaMsg;
+    type State = QuotaActorState;
     type Arguments = ();
 
-    async fn pre_start(&self, _myself: ActorRef<BudgetMsg>, (): ()) -> Result<BudgetState, ActorProcessingErr> {
-        Ok(BudgetState { owner: Owner::default(), began: Instant::now() })
+    async fn pre_start(&self, _myself: ActorRef<QuotaMsg>, (): ()) -> Result<QuotaActorState, ActorProcessingErr> {
+        Ok(QuotaActorState { server: QuotaServer::default(), started_at: Instant::now() })
     }
 
     async fn handle(
         &self,
-        _myself: ActorRef<BudgetMsg>,
-        message: BudgetMsg,
-        state: &mut BudgetState,
+        _myself: ActorRef<QuotaMsg>,
+        message: QuotaMsg,
+        state: &mut QuotaActorState,
     ) -> Result<(), ActorProcessingErr> {
-        let BudgetMsg::Lease(ask, reply) = message;
-        let lease = state.owner.grant(&ask, state.began.elapsed());
+        let QuotaMsg::Lease(request, reply) = message;
+        let lease = state.server.grant(&request, state.started_at.elapsed());
         let outcome = match lease.tokens {
             0 => "empty",
-            tokens if tokens < ask.want => "partial",
+            tokens if tokens < request.requested => "partial",
             _ => "granted",
         };
-        metrics::counter!(Metric::BudgetLeases.name(), "outcome" => outcome).increment(1);
-        metrics::counter!(Metric::BudgetTokens.name()).increment(lease.tokens);
-        // An asker that has gone loses what was granted: too little is better than too much.
+        metrics::counter!(Metric::RateLimitLeases.name(), "outcome" => outcome).increment(1);
+        metrics::counter!(Metric::RateLimitGrantedTokens.name()).increment(lease.tokens);
+        // An undelivered lease is forfeited, which errs toward admitting too little.
         reply.send(lease).ok();
         Ok(())
     }
 }
 
-/// Answers the questions of other nodes and of this one.
-pub(crate) fn serve(mesh: &Mesh, handle: &Handle<BudgetMsg>) {
+/// Registers the lease RPC handler.
+pub(crate) fn serve(mesh: &Mesh, handle: &Handle<QuotaMsg>) {
     let handle = handle.clone();
     lease_endpoint(mesh).serve_unlisted(move |request| {
         let handle = handle.clone();
         async move {
-            let lease = handle.call(|reply| BudgetMsg::Lease(request, reply), GRANT_MAX).await;
-            lease.map_err(|error| Fault::new(FaultKind::Unavailable, error.to_string()))
+            let lease = handle.call(|reply| QuotaMsg::Lease(request, reply), GRANT_TIMEOUT).await;
+            lease.map_err(|error| RpcError::new(RpcErrorKind::Unavailable, error.to_string()))
         }
     });
 }
 
-pub(super) fn lease_endpoint(mesh: &Mesh) -> Endpoint<LeaseAsk, Lease> {
+pub(super) fn lease_endpoint(mesh: &Mesh) -> Endpoint<LeaseRequest, QuotaLease> {
     Endpoint::new(mesh, endpoints::router_quota())
 }

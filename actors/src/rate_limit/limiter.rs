@@ -1,9 +1,7 @@
-//! Pays for requests of tenants with a budget: from the lease in hand, or from a new one.
+//! Gateway-side rate limiter that charges requests against leased quota before routing.
 //!
-//! Called by the generate loop before a request is routed. Decisions are in [`super::quota::client`]; here are the
-//! clock, the lock and the question to the owner. A request that finds the lease used up asks for the next one, and others of
-//! its tenant wait for the same answer. Bounds: one question a tenant at a time (tenants share [`DESKS`] desks), [`ASK_MAX`]
-//! for its answer, [`ASKS_MAX`] for one request.
+//! This module adds the clock, locking and RPCs to [`super::quota::client`]. Each tenant has at
+//! most one renewal in flight, which concurrent requests wait for.
 
 use std::hash::BuildHasher;
 use std::hash::RandomState;
@@ -21,41 +19,39 @@ use starling_cluster::discovery::InstanceKind;
 use starling_metrics::Metric;
 use starling_protocol::sampling::FinishReason;
 
-use crate::rate_limit::quota::Lease;
-use crate::rate_limit::quota::LeaseAsk;
-use crate::rate_limit::quota::burst;
-use super::quota::client::Lessee;
+use crate::rate_limit::quota::QuotaLease;
+use crate::rate_limit::quota::LeaseRequest;
+use crate::rate_limit::quota::burst_capacity;
+use super::quota::client::QuotaClient;
 use super::quota::client::OutputLimit;
-use super::quota::client::Spend;
-use crate::rate_limit::quota::owners;
+use super::quota::client::ChargeOutcome;
+use crate::rate_limit::quota::rank_owners;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateFrame;
-use starling_protocol::rate_limit::Standing;
-use crate::catalog::cache::View;
+use starling_protocol::rate_limit::RateLimitStatus;
+use crate::catalog::cache::CatalogCache;
 use super::actor::lease_endpoint;
 use starling_protocol::generate::BatchPart;
 use starling_protocol::generate::GenerateSpec;
 use starling_sdk::Client;
 
-/// Longest wait for an owner's answer; then this client takes its own part.
-const ASK_MAX: Duration = Duration::from_millis(1_500);
-/// Questions for one request: the tokens of one may go to others that waited.
-const ASKS_MAX: u32 = 3;
-/// When to try again after these.
-const AGAIN_MS: u64 = 1_000;
+/// On timeout, the gateway falls back to its local share of the quota.
+const LEASE_RPC_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Renewals per request. Concurrent requests may consume a fresh lease first.
+const MAX_RENEWALS: u32 = 3;
+const RETRY_AFTER_MS: u64 = 1_000;
 
-/// Places where tenants wait for their next lease.
-const DESKS: usize = 64;
+const RENEWAL_LOCK_STRIPES: usize = 64;
 
-/// See the module.
+/// Enforces per-tenant token rate limits on one gateway.
 #[derive(Debug)]
-pub(crate) struct Budgets {
-    view: Arc<View>,
-    leases: Client<LeaseAsk, Lease>,
-    began: Instant,
-    lessee: Mutex<Lessee>,
+pub(crate) struct RateLimiter {
+    catalog_cache: Arc<CatalogCache>,
+    lease_client: Client<LeaseRequest, QuotaLease>,
+    started_at: Instant,
+    quota: Mutex<QuotaClient>,
     hasher: RandomState,
-    desks: Vec<tokio::sync::Mutex<()>>,
+    renewal_locks: Vec<tokio::sync::Mutex<()>>,
 }
 
 /// The parts of a request that determine its charge.
@@ -72,8 +68,8 @@ type Frames = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
 
 /// The tokens charged for one request. Dropping it refunds the unused part of the reservation.
 #[derive(Debug)]
-pub(crate) struct Charge {
-    budgets: Arc<Budgets>,
+pub(crate) struct QuotaCharge {
+    limiter: Arc<RateLimiter>,
     tenant: String,
     per_minute: u64,
     prompt: u64,
@@ -87,9 +83,9 @@ pub(crate) struct Charge {
     gateways: Option<usize>,
 }
 
-impl Charge {
-    /// Charges output as it arrives. When the overdraft is exhausted, cancels the request and ends its unfinished
-    /// choices with [`FinishReason::Length`].
+impl QuotaCharge {
+    /// Charges output as it arrives. When the overdraft is exhausted, cancels the request and ends
+    /// its unfinished choices with [`FinishReason::Length`].
     pub(crate) fn meter(mut self, frames: Frames) -> Frames {
         self.generated = Some(0);
         let metered = stream::unfold((self, Some(frames)), |(mut charge, mut frames)| async move {
@@ -125,82 +121,83 @@ impl Charge {
             return true;
         }
         self.reserved = generated;
-        let budgets = &self.budgets;
-        let share = self.per_minute / *self.gateways.get_or_insert_with(|| budgets.count_gateways()) as u64;
-        budgets.lessee().charge_output(&self.tenant, excess, budgets.now());
-        let is_due = || budgets.lessee().is_renewal_due(&self.tenant, share, budgets.now());
+        let limiter = &self.limiter;
+        let share = self.per_minute / *self.gateways.get_or_insert_with(|| limiter.count_gateways()) as u64;
+        limiter.quota().charge_output(&self.tenant, excess, limiter.now());
+        let is_due = || limiter.quota().is_renewal_due(&self.tenant, share, limiter.now());
         if !is_due() {
             return true;
         }
-        let _renewal = budgets.lock_renewal(&self.tenant).await;
+        let _renewal = limiter.lock_renewal(&self.tenant).await;
         if is_due() {
-            let request = budgets.lessee().lease_request(&self.tenant, self.per_minute, budgets.now());
-            Box::pin(budgets.renew(&request)).await;
+            let request = limiter.quota().lease_request(&self.tenant, self.per_minute, limiter.now());
+            Box::pin(limiter.renew(&request)).await;
         }
-        !budgets.lessee().is_overdrawn(&self.tenant, share)
+        !limiter.quota().is_overdrawn(&self.tenant, share)
     }
 }
 
-impl Drop for Charge {
+impl Drop for QuotaCharge {
     fn drop(&mut self) {
-        let now = self.budgets.now();
-        let mut lessee = self.budgets.lessee();
+        let now = self.limiter.now();
+        let mut quota = self.limiter.quota();
         match self.generated {
-            Some(generated) => lessee.settle(&self.tenant, self.reserved, generated, now),
-            None => lessee.refund(&self.tenant, self.prompt + self.reserved, now),
+            Some(generated) => quota.settle(&self.tenant, self.reserved, generated, now),
+            None => quota.refund(&self.tenant, self.prompt + self.reserved, now),
         }
     }
 }
 
-impl Budgets {
-    pub(crate) fn new(view: Arc<View>) -> Arc<Self> {
-        let leases = lease_endpoint(view.mesh()).client().deadline(ASK_MAX);
-        let desks = std::iter::repeat_with(tokio::sync::Mutex::default).take(DESKS).collect();
-        Arc::new(Self { view, leases, began: Instant::now(), lessee: Mutex::default(), hasher: RandomState::new(), desks })
+impl RateLimiter {
+    pub(crate) fn new(catalog_cache: Arc<CatalogCache>) -> Arc<Self> {
+        let lease_client = lease_endpoint(catalog_cache.mesh()).client().deadline(LEASE_RPC_TIMEOUT);
+        let renewal_locks = std::iter::repeat_with(tokio::sync::Mutex::default).take(RENEWAL_LOCK_STRIPES).collect();
+        Arc::new(Self { catalog_cache, lease_client, started_at: Instant::now(), quota: Mutex::default(), hasher: RandomState::new(), renewal_locks })
     }
 
-    /// How a tenant's budget stands here; `None` without one.
-    pub(crate) fn standing(&self, tenant: &str, per_minute: u64) -> Option<Standing> {
-        (per_minute > 0).then(|| self.lessee().standing(tenant, per_minute, self.now()))
+    /// Returns the local view of the tenant's rate limit, or `None` if unlimited.
+    pub(crate) fn status(&self, tenant: &str, per_minute: u64) -> Option<RateLimitStatus> {
+        (per_minute > 0).then(|| self.quota().status(tenant, per_minute, self.now()))
     }
 
-    /// Pays for a request, if its tenant has a budget.
-    pub(crate) async fn pay(self: &Arc<Self>, request: ChargeRequest<'_>) -> Result<Option<Charge>, GenerateError> {
+    /// Charges the prompt and reserves output tokens. Returns `None` for unlimited tenants.
+    pub(crate) async fn admit(self: &Arc<Self>, request: ChargeRequest<'_>) -> Result<Option<QuotaCharge>, GenerateError> {
         let ChargeRequest { tenant, per_minute, spec, part, context_length } = request;
         if per_minute == 0 {
             return Ok(None);
         }
         let prompt = if part.prompt_charged { 0 } else { spec.prompt.len() as u64 };
         let limit = OutputLimit {
-            tokens: u64::from(spec.stop.tokens_max),
-            fills_context: spec.prompt.len() + spec.stop.tokens_max as usize >= context_length as usize,
+            tokens: u64::from(spec.stop.max_tokens),
+            fills_context: spec.prompt.len() + spec.stop.max_tokens as usize >= context_length as usize,
         };
-        self.lessee().set_limit(tenant, per_minute, self.now());
-        let reserved = u64::from(spec.choices) * self.lessee().reservation(tenant, per_minute, limit, self.now());
-        if part.best_effort && spec.choices > 1 && reserved as f64 > burst(per_minute as f64) {
-            // The gateway then dispatches the choices one by one, each with its own admission check.
-            return Err(GenerateError::Overloaded { retry_after_ms: AGAIN_MS });
+        self.quota().set_limit(tenant, per_minute, self.now());
+        let reserved = u64::from(spec.choices) * self.quota().reservation(tenant, per_minute, limit, self.now());
+        if part.best_effort && spec.choices > 1 && reserved as f64 > burst_capacity(per_minute as f64) {
+            // The gateway then dispatches the choices one by one, each with its own admission
+            // check.
+            return Err(GenerateError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
         }
-        let (mut turn, mut asks) = (None, 0);
+        let (mut renewal_guard, mut renewals) = (None, 0);
         loop {
-            let spend = self.lessee().spend(tenant, prompt + reserved, self.now());
-            match spend {
-                Spend::Paid => break,
-                Spend::Denied(wait) => return Err(refused(tenant, wait.as_millis())),
-                Spend::Ask { .. } if turn.is_none() => {
-                    // Whoever was before may have brought enough, so look again.
-                    turn = Some(self.lock_renewal(tenant).await);
+            let outcome = self.quota().try_charge(tenant, prompt + reserved, self.now());
+            match outcome {
+                ChargeOutcome::Charged => break,
+                ChargeOutcome::Denied(wait) => return Err(rate_limit_error(tenant, wait.as_millis())),
+                ChargeOutcome::NeedsLease { .. } if renewal_guard.is_none() => {
+                    // Recheck after locking, because another request may have renewed the lease.
+                    renewal_guard = Some(self.lock_renewal(tenant).await);
                 }
-                Spend::Ask { .. } if asks == ASKS_MAX => return Err(refused(tenant, u128::from(AGAIN_MS))),
-                Spend::Ask { want, .. } => {
-                    asks += 1;
-                    let ask = LeaseAsk { want, ..self.lessee().lease_request(tenant, per_minute, self.now()) };
-                    self.renew(&ask).await;
+                ChargeOutcome::NeedsLease { .. } if renewals == MAX_RENEWALS => return Err(rate_limit_error(tenant, u128::from(RETRY_AFTER_MS))),
+                ChargeOutcome::NeedsLease { requested, .. } => {
+                    renewals += 1;
+                    let lease_request = LeaseRequest { requested, ..self.quota().lease_request(tenant, per_minute, self.now()) };
+                    self.renew(&lease_request).await;
                 }
             }
         }
-        Ok(Some(Charge {
-            budgets: self.clone(),
+        Ok(Some(QuotaCharge {
+            limiter: self.clone(),
             tenant: tenant.to_owned(),
             per_minute,
             prompt,
@@ -211,51 +208,51 @@ impl Budgets {
         }))
     }
 
-    /// Asks the owner for the next lease; without one, takes this client's own part.
-    async fn renew(&self, ask: &LeaseAsk) {
-        let asked = self.now();
-        if let Some(lease) = self.lease(ask).await {
-            self.lessee().leased(&ask.tenant, lease, asked);
+    /// Renews the lease, falling back to the local share if the owner is unreachable.
+    async fn renew(&self, request: &LeaseRequest) {
+        let requested_at = self.now();
+        if let Some(lease) = self.request_lease(request).await {
+            self.quota().apply_lease(&request.tenant, lease, requested_at);
             return;
         }
-        metrics::counter!(Metric::BudgetLeases.name(), "outcome" => "local_fallback").increment(1);
+        metrics::counter!(Metric::RateLimitLeases.name(), "outcome" => "local_fallback").increment(1);
         let gateways = self.count_gateways();
-        self.lessee().alone(&ask.tenant, ask.per_minute, gateways, self.now());
+        self.quota().grant_local_share(&request.tenant, request.per_minute, gateways, self.now());
     }
 
     fn count_gateways(&self) -> usize {
-        self.view.mesh().snapshot().routable(InstanceKind::Gateway).count().max(1)
+        self.catalog_cache.mesh().snapshot().routable(InstanceKind::Gateway).count().max(1)
     }
 
-    async fn lease(&self, ask: &LeaseAsk) -> Option<Lease> {
-        let catalog = self.view.catalog();
-        let live = if catalog.routers.is_empty() { &catalog.routers_suspect } else { &catalog.routers };
-        let owner = owners(&ask.tenant, live.clone()).into_iter().next()?;
-        match self.leases.clone().on_node(&owner).unary(ask).await {
+    async fn request_lease(&self, request: &LeaseRequest) -> Option<QuotaLease> {
+        let catalog = self.catalog_cache.catalog();
+        let live = if catalog.routers.is_empty() { &catalog.suspect_routers } else { &catalog.routers };
+        let owner = rank_owners(&request.tenant, live.clone()).into_iter().next()?;
+        match self.lease_client.clone().on_node(&owner).unary(request).await {
             Ok(lease) => Some(lease),
             Err(error) => {
-                tracing::debug!(%owner, %error, "the owner of a tenant's budget gave no lease");
+                tracing::debug!(%owner, %error, "quota lease request failed");
                 None
             }
         }
     }
 
     fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Serializes the lease requests of one tenant.
     async fn lock_renewal(&self, tenant: &str) -> tokio::sync::MutexGuard<'_, ()> {
-        self.desks[self.hasher.hash_one(tenant) as usize % DESKS].lock().await
+        self.renewal_locks[self.hasher.hash_one(tenant) as usize % RENEWAL_LOCK_STRIPES].lock().await
     }
 
-    fn lessee(&self) -> MutexGuard<'_, Lessee> {
-        self.lessee.lock().unwrap_or_else(PoisonError::into_inner)
+    fn quota(&self) -> MutexGuard<'_, QuotaClient> {
+        self.quota.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn refused(tenant: &str, wait_ms: u128) -> GenerateError {
-    metrics::counter!(Metric::BudgetRefused.name()).increment(1);
-    let reason = format!("the budget of tokens per minute of `{tenant}` is used up");
+fn rate_limit_error(tenant: &str, wait_ms: u128) -> GenerateError {
+    metrics::counter!(Metric::RateLimitRejected.name()).increment(1);
+    let reason = format!("tenant `{tenant}` exceeded its rate limit in tokens per minute");
     GenerateError::TenantLimit { reason, retry_after_ms: u64::try_from(wait_ms).unwrap_or(u64::MAX) }
 }

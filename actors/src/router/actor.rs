@@ -1,4 +1,5 @@
-//! The router shard actor: applies messages to its [`RouterCore`] and carries out the resulting effects.
+//! The router shard actor: applies messages to its [`RouterCore`] and carries out the resulting
+//! effects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,31 +13,31 @@ use starling_cluster::supervision::TaskOwner;
 use starling_ids::BlockHash;
 use starling_ids::ModelId;
 use starling_ids::WorkerId;
-use starling_kv::index::Holder;
+use starling_kv::index::CacheOwner;
 use starling_kv::index::Overlap;
 use starling_metrics::Metric;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RequestProgress;
 use starling_protocol::routing::RouteReply;
 use starling_router::core::Assignment;
 use starling_router::core::Effect;
 use starling_router::core::QUEUE_TICK_INTERVAL;
 use starling_router::core::RouteId;
 use starling_router::core::RouterCore;
-use starling_router::core::decision::Decision;
-use starling_router::core::dispatch::Caches;
-use starling_router::explain::regret::Regret;
+use starling_router::core::decision::RoutingDecision;
+use starling_router::core::dispatch::CacheIndex;
+use starling_router::explain::regret::RegretStats;
 use starling_router::sharding::partitioning::WINDOW;
 
-use super::LEAVE;
-use super::handle::ShardShared;
+use super::MIGRATE_FRAME;
+use super::handle::ShardHandle;
 use super::message::ShardMsg;
 use super::message::ShardQuery;
-use super::ownership::WARM_LOOK;
-use super::ownership::WARM_MAX;
+use super::ownership::WARMUP_POLL_INTERVAL;
+use super::ownership::WARMUP_TIMEOUT;
 use super::ownership::is_ready;
-use super::rejection::to_fault;
+use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
-use crate::indexer::handle::Knowledge;
+use crate::indexer::handle::IndexHandle;
 
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -51,7 +52,7 @@ pub(crate) struct RouterShard;
 pub(crate) struct ShardState {
     core: RouterCore,
     streams: RouteStreams,
-    shared: Arc<ShardShared>,
+    shared: Arc<ShardHandle>,
     /// Pinned to this run of the actor, so that its guards and timers cannot reach a successor.
     mailbox: Handle<ShardMsg>,
     tasks: TaskOwner,
@@ -64,17 +65,17 @@ pub(crate) struct ShardState {
 impl Actor for RouterShard {
     type Msg = ShardMsg;
     type State = ShardState;
-    type Arguments = Arc<ShardShared>;
+    type Arguments = Arc<ShardHandle>;
 
-    async fn pre_start(&self, myself: ActorRef<ShardMsg>, shared: Arc<ShardShared>) -> Result<ShardState, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<ShardMsg>, shared: Arc<ShardHandle>) -> Result<ShardState, ActorProcessingErr> {
         // Route permits already bound the task count, and spawning a timer must not fail.
         let tasks = TaskOwner::new(usize::MAX, &myself);
         let mailbox = shared.handle().pinned_to(myself);
-        shared.knowledge.repeat_reports();
+        shared.index.mark_reports_unread();
         Ok(ShardState {
-            core: RouterCore::new(shared.rules.policy.clone(), Some(shared.rules.queue.clone()), rand::random())?,
-            streams: RouteStreams::new(mailbox.clone(), tasks.tasks()),
-            warmup_deadline: shared.knowledge.now() + WARM_MAX,
+            core: RouterCore::new(shared.config.policy.clone(), Some(shared.config.queue.clone()), rand::random())?,
+            streams: RouteStreams::new(mailbox.clone(), tasks.spawner()),
+            warmup_deadline: shared.index.now() + WARMUP_TIMEOUT,
             shared,
             mailbox,
             tasks,
@@ -86,23 +87,23 @@ impl Actor for RouterShard {
 
     async fn post_start(&self, _myself: ActorRef<ShardMsg>, state: &mut ShardState) -> Result<(), ActorProcessingErr> {
         state.shared.publish();
-        state.update_ownership(state.shared.knowledge.now());
+        state.update_ownership(state.shared.index.now());
         state.schedule(REBALANCE_INTERVAL, ShardMsg::Rebalance);
         Ok(())
     }
 
     async fn handle(&self, _myself: ActorRef<ShardMsg>, message: ShardMsg, state: &mut ShardState) -> Result<(), ActorProcessingErr> {
-        let now = state.shared.knowledge.now();
+        let now = state.shared.index.now();
         match message {
             ShardMsg::Route { input, overlaps, stream } => {
                 state.refresh_workers(now);
                 let id = state.streams.register(stream);
-                state.core.route(id, *input, &overlaps, &*state.shared.knowledge, now);
+                state.core.route(id, *input, &overlaps, &*state.shared.index, now);
             }
             ShardMsg::Progress(id, progress) => state.core.record_progress(id, progress, now),
             ShardMsg::Release { id, outcome, .. } => {
                 if let Some(outcome) = outcome {
-                    state.core.record_progress(id, RouteNote::Ended(outcome), now);
+                    state.core.record_progress(id, RequestProgress::Completed(outcome), now);
                 }
                 state.release(id, now);
             }
@@ -115,7 +116,7 @@ impl Actor for RouterShard {
             ShardMsg::UpdateOwnership => state.update_ownership(now),
             ShardMsg::Query(query, _permit) => state.handle_query(query, now),
             #[cfg(test)]
-            ShardMsg::MigrateAll => state.streams.broadcast(&Bytes::from_static(LEAVE)),
+            ShardMsg::MigrateAll => state.streams.broadcast(&Bytes::from_static(MIGRATE_FRAME)),
         }
         state.publish_gauges();
         while let Some(effect) = state.core.poll_effect() {
@@ -128,15 +129,15 @@ impl Actor for RouterShard {
 impl ShardState {
     /// Copies the latest catalog, load reports and worker health into the core.
     fn refresh_workers(&mut self, now: Duration) {
-        let index = &self.shared.knowledge;
-        self.core.update_catalog(self.shared.view.catalog());
+        let index = &self.shared.index;
+        self.core.update_catalog(self.shared.catalog_cache.catalog());
         for (worker, incarnation, received_at, report) in index.take_reports() {
             self.core.update_load(&worker, incarnation, received_at, &report);
         }
         if now >= self.next_health_scan {
             self.next_health_scan = now + HEALTH_SCAN_INTERVAL;
-            index.expire_guesses();
-            for (worker, is_healthy) in index.soundness() {
+            index.expire_approximate();
+            for (worker, is_healthy) in index.worker_health() {
                 self.core.update_health(&worker, is_healthy);
             }
             self.publish_open_breakers(now);
@@ -145,12 +146,12 @@ impl ShardState {
 
     fn release(&mut self, id: RouteId, now: Duration) {
         self.streams.close(id);
-        self.core.release(id, &*self.shared.knowledge, now);
+        self.core.release(id, &*self.shared.index, now);
     }
 
     fn tick_queues(&mut self, now: Duration) {
         self.refresh_workers(now);
-        self.core.tick_queues(&*self.shared.knowledge, now);
+        self.core.tick_queues(&*self.shared.index, now);
         if now >= self.next_keepalive {
             self.next_keepalive = now + KEEPALIVE_INTERVAL;
             for id in self.core.queued_routes() {
@@ -170,18 +171,18 @@ impl ShardState {
 
     fn update_ownership(&mut self, now: Duration) {
         let shared = &self.shared;
-        if !shared.standing.is_warm() {
-            if !is_ready(&shared.view, &shared.knowledge, shared.rules.joins) {
+        if !shared.ownership.is_warm() {
+            if !is_ready(&shared.catalog_cache, &shared.index, shared.config.expects_peers) {
                 if now < self.warmup_deadline {
-                    return self.schedule(WARM_LOOK, ShardMsg::UpdateOwnership);
+                    return self.schedule(WARMUP_POLL_INTERVAL, ShardMsg::UpdateOwnership);
                 }
                 tracing::info!("router warm-up timed out; taking slots with an incomplete KV index");
             }
-            shared.standing.warm();
+            shared.ownership.mark_warm();
             shared.publish();
         }
-        self.core.update_catalog(shared.view.catalog());
-        if shared.standing.wish(self.core.update_partitions(shared.rules.spread, now)) {
+        self.core.update_catalog(shared.catalog_cache.catalog());
+        if shared.ownership.update_partitions(self.core.update_partitions(shared.config.partitioning, now)) {
             shared.publish();
         }
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);
@@ -199,12 +200,12 @@ impl ShardState {
     fn apply_effect(&mut self, effect: Effect, now: Duration) -> Result<(), ActorProcessingErr> {
         match effect {
             Effect::Routed(id, Assignment { decision, record, queue_time }) => {
-                let Decision { worker, incarnation, hit_blocks, source, .. } = decision;
-                metrics::counter!(Metric::RouterHitPredicted.name()).increment(u64::from(hit_blocks));
+                let RoutingDecision { worker, incarnation, hit_blocks, source, .. } = decision;
+                metrics::counter!(Metric::RouterHitBlocksPredicted.name()).increment(u64::from(hit_blocks));
                 if let Some(queue_time) = queue_time {
-                    metrics::histogram!(Metric::RouterQueueWait.name()).record(queue_time.as_secs_f64());
+                    metrics::histogram!(Metric::RouterQueueWaitSeconds.name()).record(queue_time.as_secs_f64());
                 }
-                let reply = RouteReply { worker, incarnation, hit_blocks, source, receipt: record.map(|record| *record) };
+                let reply = RouteReply { worker, incarnation, hit_blocks, source, record: record.map(|record| *record) };
                 if !self.streams.send(id, rmp_serde::to_vec(&reply)?.into()) {
                     self.release(id, now);
                     self.publish_gauges();
@@ -214,11 +215,11 @@ impl ShardState {
                 self.streams.send(id, Bytes::new());
                 self.arm_queue_timer();
             }
-            Effect::Rejected(id, rejection) => self.streams.fail(id, to_fault(rejection)),
-            Effect::Migrate(id, shift) => {
+            Effect::Rejected(id, rejection) => self.streams.fail(id, to_rpc_error(rejection)),
+            Effect::Migrate(id, migration) => {
                 metrics::counter!(Metric::RouterRebalanced.name()).increment(1);
-                tracing::info!(from_ms = shift.from_ms, to_ms = shift.to_ms, "migrating a request to rebalance load");
-                self.streams.send(id, Bytes::from_static(LEAVE));
+                tracing::info!(from_ms = migration.source_step_ms, to_ms = migration.target_step_ms, "migrating a request to rebalance load");
+                self.streams.send(id, Bytes::from_static(MIGRATE_FRAME));
             }
             Effect::BreakerOpened => self.record_breaker_transition("open", now),
             Effect::BreakerClosed => self.record_breaker_transition("closed", now),
@@ -230,7 +231,7 @@ impl ShardState {
     /// Sends `message` to this actor once, after `delay`.
     fn schedule(&self, delay: Duration, message: ShardMsg) {
         let mailbox = self.mailbox.clone();
-        self.tasks.tasks().spawn(async move {
+        self.tasks.spawner().spawn(async move {
             tokio::time::sleep(delay).await;
             mailbox.cast(message).ok();
         });
@@ -241,7 +242,7 @@ impl ShardState {
     }
 
     fn record_breaker_transition(&self, to: &'static str, now: Duration) {
-        metrics::counter!(Metric::RouterBreakerTurns.name(), "to" => to).increment(1);
+        metrics::counter!(Metric::RouterBreakerTransitions.name(), "to" => to).increment(1);
         self.publish_open_breakers(now);
     }
 
@@ -256,25 +257,25 @@ impl Drop for ShardState {
     }
 }
 
-impl Caches for Knowledge {
+impl CacheIndex for IndexHandle {
     fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
         Self::overlaps(self, chain)
     }
 
-    fn who(&self, holder: Holder) -> Option<WorkerId> {
-        Self::who(self, holder)
+    fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
+        Self::resolve_owner(self, owner)
     }
 
-    fn gave(&self, decision: &Decision, chain: &[BlockHash], blocks_max: u32) {
-        Self::gave(self, &decision.worker, decision.incarnation, chain, blocks_max);
+    fn record_dispatch(&self, decision: &RoutingDecision, chain: &[BlockHash], max_blocks: u32) {
+        Self::record_routed_prompt(self, &decision.worker, decision.incarnation, chain, max_blocks);
     }
 }
 
-fn publish_regret(model: &ModelId, regret: Regret) {
+fn publish_regret(model: &ModelId, regret: RegretStats) {
     let gauges = [
-        (Metric::RouterRegret, regret.regret_ms),
-        (Metric::RouterTtftError, regret.error_ms),
-        (Metric::RouterTtftBias, regret.bias_ms),
+        (Metric::RouterRegretSeconds, regret.regret_ms),
+        (Metric::RouterTtftErrorSeconds, regret.error_ms),
+        (Metric::RouterTtftBiasSeconds, regret.bias_ms),
     ];
     for (metric, ms) in gauges {
         metrics::gauge!(metric.name(), "model" => model.to_string()).set(ms / 1e3);

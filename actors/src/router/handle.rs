@@ -1,4 +1,5 @@
-//! The router shard's interface to the rest of the node: the route endpoint, queries and the directory entry.
+//! The router shard's interface to the rest of the node: the route endpoint, queries and the
+//! directory entry.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -11,55 +12,54 @@ use ractor::RpcReplyPort;
 use starling_cluster::discovery::Instance;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_ids::ModelId;
 use starling_ids::RequestId;
 use starling_metrics::Metric;
-use starling_protocol::decision::Receipt;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::routing::RouteRequest;
 use starling_router::core::RouteInput;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyError;
 use starling_router::queue::QueueConfig;
-use starling_router::sharding::partitioning::SpreadRule;
-use starling_router::stats::traffic::SeenAll;
+use starling_router::sharding::partitioning::PartitionConfig;
+use starling_router::stats::traffic::TrafficSnapshot;
 use tokio::sync::Semaphore;
 
 use super::message::PendingStream;
 use super::message::ShardMsg;
 use super::message::ShardQuery;
-use super::ownership::Standing;
+use super::ownership::OwnershipState;
 use super::route_stream::reject;
-use crate::catalog::cache::View;
-use crate::catalog::registration::announce;
-use crate::catalog::registration::withdraw;
-use crate::indexer::handle::Knowledge;
+use crate::catalog::cache::CatalogCache;
+use crate::catalog::registration::register_instance;
+use crate::catalog::registration::deregister_instance;
+use crate::indexer::handle::IndexHandle;
 
 const MAX_ROUTE_STREAMS: usize = 65_536;
 const MAX_PENDING_QUERIES: usize = 16;
 const MAX_RECENT_DECISIONS: usize = 200;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a shard decides by.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ShardRules {
+pub(crate) struct ShardConfig {
     pub(crate) policy: PolicyConfig,
     pub(crate) queue: QueueConfig,
-    pub(crate) spread: SpreadRule,
-    /// Its node joins others.
-    pub(crate) joins: bool,
+    pub(crate) partitioning: PartitionConfig,
+    /// Whether the node is joining an existing cluster.
+    pub(crate) expects_peers: bool,
 }
 
 /// A handle to the router shard that remains valid across restarts.
-pub(crate) struct ShardShared {
-    pub(crate) view: Arc<View>,
-    pub(crate) knowledge: Arc<Knowledge>,
-    pub(super) rules: ShardRules,
-    pub(super) standing: Standing,
+pub(crate) struct ShardHandle {
+    pub(crate) catalog_cache: Arc<CatalogCache>,
+    pub(crate) index: Arc<IndexHandle>,
+    pub(super) config: ShardConfig,
+    pub(super) ownership: OwnershipState,
     handle: Handle<ShardMsg>,
     route_permits: Arc<Semaphore>,
     query_permits: Arc<Semaphore>,
@@ -68,14 +68,14 @@ pub(crate) struct ShardShared {
     num_queued: AtomicUsize,
 }
 
-impl ShardShared {
-    pub(crate) fn new(view: &Arc<View>, knowledge: &Arc<Knowledge>, rules: ShardRules) -> Result<Arc<Self>, PolicyError> {
-        rules.policy.build()?;
+impl ShardHandle {
+    pub(crate) fn new(catalog_cache: &Arc<CatalogCache>, index: &Arc<IndexHandle>, config: ShardConfig) -> Result<Arc<Self>, PolicyError> {
+        config.policy.build()?;
         let shared = Arc::new(Self {
-            view: view.clone(),
-            knowledge: knowledge.clone(),
-            rules,
-            standing: Standing::default(),
+            catalog_cache: catalog_cache.clone(),
+            index: index.clone(),
+            config,
+            ownership: OwnershipState::default(),
             handle: Handle::new(),
             route_permits: Arc::new(Semaphore::new(MAX_ROUTE_STREAMS)),
             query_permits: Arc::new(Semaphore::new(MAX_PENDING_QUERIES)),
@@ -83,7 +83,7 @@ impl ShardShared {
             num_running: AtomicUsize::new(0),
             num_queued: AtomicUsize::new(0),
         });
-        view.mesh().endpoints().serve(endpoints::router_route(), Arc::new(RouteHandler(shared.clone())));
+        catalog_cache.mesh().endpoints().serve(endpoints::router_route(), Arc::new(RouteHandler(shared.clone())));
         Ok(shared)
     }
 
@@ -91,28 +91,28 @@ impl ShardShared {
         &self.handle
     }
 
-    /// Decodes a route request, looks up its prefix and sends it to the actor. Runs on the stream's task, so lookups
-    /// for concurrent requests proceed in parallel.
-    fn submit(&self, incoming: Incoming) {
-        let Incoming { peer, context, body, acceptor } = incoming;
+    /// Decodes a route request, looks up its prefix and sends it to the actor. Runs on the stream's
+    /// task, so lookups for concurrent requests proceed in parallel.
+    fn submit(&self, incoming: IncomingStream) {
+        let IncomingStream { peer, context, body, acceptor } = incoming;
         let request: RouteRequest = match rmp_serde::from_slice(&body) {
             Ok(request) => request,
-            Err(error) => return reject(acceptor, Fault::new(FaultKind::Invalid, format!("malformed route request: {error}"))),
+            Err(error) => return reject(acceptor, RpcError::new(RpcErrorKind::Invalid, format!("malformed route request: {error}"))),
         };
         // `Unavailable` makes the client try the next shard or route locally.
         if !self.handle.is_running() {
-            return reject(acceptor, Fault::new(FaultKind::Unavailable, "the router shard is starting"));
+            return reject(acceptor, RpcError::new(RpcErrorKind::Unavailable, "the router shard is starting"));
         }
         let Ok(permit) = self.route_permits.clone().try_acquire_owned() else {
-            return reject(acceptor, Fault::new(FaultKind::Unavailable, "the router shard has too many open streams"));
+            return reject(acceptor, RpcError::new(RpcErrorKind::Unavailable, "the router shard has too many open streams"));
         };
-        let overlaps = self.knowledge.overlaps(&request.hashes);
+        let overlaps = self.index.overlaps(&request.hashes);
         let input = Box::new(RouteInput {
             request,
             tenant: context.tenant.as_str().into(),
             priority: context.priority,
-            deadline: self.knowledge.now().saturating_add(context.time_left),
-            origin: self.view.mesh().snapshot().node(&peer).map(|node| node.record.labels.clone()),
+            deadline: self.index.now().saturating_add(context.time_left),
+            origin: self.catalog_cache.mesh().snapshot().node(&peer).map(|node| node.record.labels.clone()),
         });
         let stream = PendingStream { acceptor, time_left: context.time_left, permit };
         // If the actor has just stopped, dropping the message rejects the stream.
@@ -120,17 +120,18 @@ impl ShardShared {
     }
 
     /// Returns the decision records that this shard retains for a request.
-    pub(crate) async fn explain(&self, request: RequestId) -> Vec<Receipt> {
+    pub(crate) async fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         self.query(|reply| ShardQuery::Explain(request, reply)).await.unwrap_or_default()
     }
 
     /// Returns up to `count` decision records with their model and age, newest first.
-    pub(crate) async fn newest(&self, count: usize) -> Vec<(ModelId, Duration, Receipt)> {
+    pub(crate) async fn recent_decisions(&self, count: usize) -> Vec<(ModelId, Duration, DecisionRecord)> {
         self.query(|reply| ShardQuery::RecentDecisions(count.min(MAX_RECENT_DECISIONS), reply)).await.unwrap_or_default()
     }
 
-    /// Returns the traffic counters since the actor last started, or `None` if the actor is unavailable.
-    pub(crate) async fn seen(&self) -> Option<SeenAll> {
+    /// Returns the traffic counters since the actor last started, or `None` if the actor is
+    /// unavailable.
+    pub(crate) async fn traffic(&self) -> Option<TrafficSnapshot> {
         self.query(ShardQuery::Traffic).await
     }
 
@@ -139,20 +140,20 @@ impl ShardShared {
         self.handle.call(|reply| ShardMsg::Query(build(reply), permit), QUERY_TIMEOUT).await.ok()
     }
 
-    /// Asks every running request to migrate and returns their number.
+    /// Requests migration of every running request and returns their number.
     #[cfg(test)]
-    pub(crate) fn ask_all_to_leave(&self) -> usize {
+    pub(crate) fn migrate_all(&self) -> usize {
         let running = self.num_running.load(Ordering::Relaxed);
         self.handle.cast(ShardMsg::MigrateAll).map_or(0, |()| running)
     }
 
     /// Returns the number of reservations last published by the actor.
-    pub(crate) fn reservations(&self) -> usize {
+    pub(crate) fn num_reservations(&self) -> usize {
         self.num_reservations.load(Ordering::Relaxed)
     }
 
     /// Returns the number of queued requests last published by the actor.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn num_queued(&self) -> usize {
         self.num_queued.load(Ordering::Relaxed)
     }
 
@@ -170,30 +171,30 @@ impl ShardShared {
         }
     }
 
-    /// Takes no new slots; other shards do.
+    /// Marks the shard as draining, which moves its slots to other shards.
     pub(crate) fn drain(&self) {
-        self.standing.drain();
+        self.ownership.drain();
         self.publish();
     }
 
-    /// Writes the directory's entry.
+    /// Publishes the shard's directory entry.
     pub(super) fn publish(&self) {
-        let (lifecycle, labels) = self.standing.entry();
+        let (lifecycle, labels) = self.ownership.directory_entry();
         let entry = Instance { labels, ..Instance::new(endpoints::router_route(), InstanceKind::Router, lifecycle) };
-        announce(self.view.mesh(), entry);
+        register_instance(self.catalog_cache.mesh(), entry);
     }
 
-    /// Takes its door and its entry away.
+    /// Removes the route endpoint and the directory entry.
     pub(crate) fn close(&self) {
-        self.view.mesh().endpoints().remove(&endpoints::router_route());
-        withdraw(self.view.mesh(), &endpoints::router_route());
+        self.catalog_cache.mesh().endpoints().remove(&endpoints::router_route());
+        deregister_instance(self.catalog_cache.mesh(), &endpoints::router_route());
     }
 }
 
-struct RouteHandler(Arc<ShardShared>);
+struct RouteHandler(Arc<ShardHandle>);
 
 impl StreamHandler for RouteHandler {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let shared = self.0.clone();
         async move { shared.submit(incoming) }.boxed()
     }

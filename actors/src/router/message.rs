@@ -1,8 +1,9 @@
 //! The router shard's messages.
 //!
-//! The mailbox is unbounded, so senders are bounded instead. A route stream holds one permit from `Route` until its
-//! `Release` is handled, with at most three `Progress` messages in between. A query holds a permit until it is handled.
-//! A timer is rearmed only when its previous tick is handled.
+//! The mailbox is unbounded, so senders are bounded instead. A route stream holds one permit from
+//! `Route` until its `Release` is handled, with at most three `Progress` messages in between. A
+//! query holds a permit until it is handled. A timer is rearmed only when its previous tick is
+//! handled.
 
 use std::time::Duration;
 
@@ -11,22 +12,25 @@ use starling_cluster::transport::stream::Acceptor;
 use starling_ids::ModelId;
 use starling_ids::RequestId;
 use starling_kv::index::Overlap;
-use starling_protocol::decision::Outcome;
-use starling_protocol::decision::Receipt;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::decision::RequestOutcome;
+use starling_protocol::decision::DecisionRecord;
+use starling_protocol::routing::RequestProgress;
 use starling_router::core::RouteId;
 use starling_router::core::RouteInput;
-use starling_router::stats::traffic::SeenAll;
+use starling_router::stats::traffic::TrafficSnapshot;
 use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) enum ShardMsg {
-    /// Routes, queues or rejects a request. The sender has already looked up `overlaps` in the prefix index.
+    /// Routes, queues or rejects a request. The sender has already looked up `overlaps` in the
+    /// prefix index.
     Route { input: Box<RouteInput>, overlaps: Vec<Overlap>, stream: PendingStream },
     /// Records that a worker admitted, prefilled or failed a request.
-    Progress(RouteId, RouteNote),
-    /// Frees the reservation or queue entry of a closed stream. `outcome` is set if the request completed.
-    Release { id: RouteId, outcome: Option<Outcome>, _permit: OwnedSemaphorePermit },
-    /// Timer, armed only while requests are queued: expires and dispatches them, and sends keepalives.
+    Progress(RouteId, RequestProgress),
+    /// Frees the reservation or queue entry of a closed stream. `outcome` is set if the request
+    /// completed.
+    Release { id: RouteId, outcome: Option<RequestOutcome>, _permit: OwnedSemaphorePermit },
+    /// Timer, armed only while requests are queued: expires and dispatches them, and sends
+    /// keepalives.
     TickQueues,
     /// Timer: migrates running requests off overloaded workers.
     Rebalance,
@@ -34,7 +38,7 @@ pub(crate) enum ShardMsg {
     UpdateOwnership,
     /// Reads routing state.
     Query(ShardQuery, OwnedSemaphorePermit),
-    /// Asks every running request to migrate.
+    /// Requests migration of every running request.
     #[cfg(test)]
     MigrateAll,
 }
@@ -43,11 +47,11 @@ impl ractor::Message for ShardMsg {}
 
 pub(crate) enum ShardQuery {
     /// Returns the decision records of a request.
-    Explain(RequestId, RpcReplyPort<Vec<Receipt>>),
+    Explain(RequestId, RpcReplyPort<Vec<DecisionRecord>>),
     /// Returns up to this many recent decision records with their model and age.
-    RecentDecisions(usize, RpcReplyPort<Vec<(ModelId, Duration, Receipt)>>),
+    RecentDecisions(usize, RpcReplyPort<Vec<(ModelId, Duration, DecisionRecord)>>),
     /// Returns the traffic counters used for autoscaling.
-    Traffic(RpcReplyPort<SeenAll>),
+    Traffic(RpcReplyPort<TrafficSnapshot>),
 }
 
 /// A route stream that has not been accepted yet. Dropping it rejects the stream.

@@ -1,10 +1,13 @@
-//! The router shard: an actor that owns a [`RouterCore`](starling_router::core::RouterCore) and serves route streams.
+//! The router shard: an actor that owns a [`RouterCore`](starling_router::core::RouterCore) and
+//! serves route streams.
 //!
-//! A client opens one stream per routing attempt. The open stream is the request's queue entry and then its
-//! reservation, so ending, cancelling or losing the stream releases both. `message` lists what the actor does.
+//! A client opens one stream per routing attempt. The open stream is the request's queue entry and
+//! then its reservation, so ending, cancelling or losing the stream releases both. `message` lists
+//! what the actor does.
 //!
-//! A restart breaks all route streams. Running requests continue and queued requests are resubmitted by their clients.
-//! The new actor learns about the existing load from the workers' load reports.
+//! A restart breaks all route streams. Running requests continue and queued requests are
+//! resubmitted by their clients. The new actor learns about the existing load from the workers'
+//! load reports.
 
 mod actor;
 mod handle;
@@ -16,8 +19,8 @@ mod route_stream;
 mod tests;
 
 pub(crate) use actor::RouterShard;
-pub(crate) use handle::ShardRules;
-pub(crate) use handle::ShardShared;
+pub(crate) use handle::ShardConfig;
+pub(crate) use handle::ShardHandle;
 
-/// What a shard says on a reservation whose request should go on at another worker.
-pub(crate) const LEAVE: &[u8] = b"leave";
+/// Frame sent on a route stream to make the client migrate its request.
+pub(crate) const MIGRATE_FRAME: &[u8] = b"leave";

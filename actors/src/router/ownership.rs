@@ -1,8 +1,8 @@
-//! When a shard takes slots, and over how many shards a hot model is spread: what its entry in the directory says of both.
+//! Tracks a shard's readiness to own slots and its desired partition count for each hot model.
 //!
-//! A shard whose node joins others says that it is warming until it has the inventory of every worker that can be asked;
-//! meanwhile clients go on asking the shards before it, which know all that. One that drains is left at once and still answers.
-//! Called by the shard actor. Bounds: [`WARM_MAX`] of warming; a label for each model that was ever hot.
+//! A joining shard advertises `Warming` until it has indexed every routable worker or
+//! [`WARMUP_TIMEOUT`] elapses, so clients keep using shards with a complete index. A draining shard
+//! loses its slots immediately but still serves requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,47 +15,45 @@ use starling_cluster::discovery::Lifecycle;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 
-use crate::catalog::cache::View;
-use crate::indexer::handle::Knowledge;
+use crate::catalog::cache::CatalogCache;
+use crate::indexer::handle::IndexHandle;
 use starling_router::catalog::Catalog;
-use starling_router::catalog::PARTS;
+use starling_router::catalog::PARTITIONS_LABEL_PREFIX;
 
-/// How long a shard waits for what it does not know yet.
-pub(super) const WARM_MAX: Duration = Duration::from_secs(5);
+pub(super) const WARMUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two looks while it does.
-pub(super) const WARM_LOOK: Duration = Duration::from_millis(20);
+pub(super) const WARMUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a shard says of itself; outlives its restarts.
+/// The state that a shard advertises in the directory. Survives actor restarts.
 #[derive(Debug, Default)]
-pub(super) struct Standing(Mutex<Inner>);
+pub(super) struct OwnershipState(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     warm: bool,
     draining: bool,
-    /// Wishes that were ever more than one part.
-    parts: BTreeMap<ModelId, u32>,
+    /// Desired partition counts of models that have ever needed more than one.
+    partitions: BTreeMap<ModelId, u32>,
 }
 
-impl Standing {
+impl OwnershipState {
     pub(super) fn drain(&self) {
         self.lock().draining = true;
     }
 
-    /// The lifecycle and the labels of its entry.
-    pub(super) fn entry(&self) -> (Lifecycle, BTreeMap<String, String>) {
+    /// Returns the lifecycle state and labels to publish.
+    pub(super) fn directory_entry(&self) -> (Lifecycle, BTreeMap<String, String>) {
         let inner = self.lock();
         let lifecycle = match (inner.draining, inner.warm) {
             (true, _) => Lifecycle::Draining,
             (false, true) => Lifecycle::Serving,
             (false, false) => Lifecycle::Warming,
         };
-        let labels = inner.parts.iter().map(|(model, parts)| (format!("{PARTS}{model}"), parts.to_string()));
+        let labels = inner.partitions.iter().map(|(model, partitions)| (format!("{PARTITIONS_LABEL_PREFIX}{model}"), partitions.to_string()));
         (lifecycle, labels.collect())
     }
 
-    pub(super) fn warm(&self) {
+    pub(super) fn mark_warm(&self) {
         self.lock().warm = true;
     }
 
@@ -63,13 +61,13 @@ impl Standing {
         self.lock().warm
     }
 
-    /// Takes wishes over; true when one of them is another one than before.
-    pub(super) fn wish(&self, wishes: Vec<(ModelId, u32)>) -> bool {
+    /// Stores the desired partition counts and returns whether any changed.
+    pub(super) fn update_partitions(&self, desired: Vec<(ModelId, u32)>) -> bool {
         let mut inner = self.lock();
         let mut changed = false;
-        for (model, parts) in wishes {
-            if parts > 1 || inner.parts.contains_key(&model) {
-                changed |= inner.parts.insert(model, parts) != Some(parts);
+        for (model, partitions) in desired {
+            if partitions > 1 || inner.partitions.contains_key(&model) {
+                changed |= inner.partitions.insert(model, partitions) != Some(partitions);
             }
         }
         changed
@@ -80,26 +78,25 @@ impl Standing {
     }
 }
 
-/// Returns whether the shard knows the cluster well enough to own slots. `joins` is set if the node expects peers.
-pub(super) fn is_ready(view: &Arc<View>, index: &Knowledge, joins: bool) -> bool {
-    let catalog = view.catalog();
-    let is_isolated = joins && view.mesh().snapshot().nodes.len() < 2;
-    takes_over(&catalog, view.mesh().node(), is_isolated, || index.covers(sound(&catalog)))
+/// Returns whether the shard knows the cluster well enough to own slots.
+pub(super) fn is_ready(catalog_cache: &Arc<CatalogCache>, index: &IndexHandle, expects_peers: bool) -> bool {
+    let catalog = catalog_cache.catalog();
+    let is_isolated = expects_peers && catalog_cache.mesh().snapshot().nodes.len() < 2;
+    should_own_slots(&catalog, catalog_cache.mesh().node(), is_isolated, || index.is_synced_with(non_suspect_workers(&catalog)))
 }
 
-/// Workers whose inventory can be expected.
-fn sound(catalog: &Catalog) -> impl Iterator<Item = (&starling_ids::WorkerId, starling_ids::Incarnation)> {
+/// Returns the workers that can be expected to send a snapshot.
+fn non_suspect_workers(catalog: &Catalog) -> impl Iterator<Item = (&starling_ids::WorkerId, starling_ids::Incarnation)> {
     catalog.workers().filter(|(_, worker)| !worker.suspect).map(|(_, worker)| (&worker.id, worker.incarnation))
 }
 
-/// Whether a shard does better than who decides now: other shards that know all, or clients by themselves. `lost` says that
-/// its node should know others and does not yet.
-fn takes_over(catalog: &Catalog, own: &NodeId, lost: bool, whole: impl FnOnce() -> bool) -> bool {
-    if lost || catalog.blank || !catalog.missing.is_empty() {
+/// Requires a complete catalog, and also a complete index unless this is the only router.
+fn should_own_slots(catalog: &Catalog, local_node: &NodeId, is_isolated: bool, is_index_synced: impl FnOnce() -> bool) -> bool {
+    if is_isolated || catalog.is_syncing || !catalog.missing_cards.is_empty() {
         return false;
     }
-    let others = catalog.routers.iter().any(|router| router != own);
-    !others || whole()
+    let has_other_routers = catalog.routers.iter().any(|router| router != local_node);
+    !has_other_routers || is_index_synced()
 }
 
 #[cfg(test)]
@@ -107,28 +104,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_takes_over_when_it_knows_as_much_as_the_others() {
-        let (own, other) = (NodeId::new("own").expect("name"), NodeId::new("other").expect("name"));
+    fn shard_owns_slots_once_synced_or_when_it_is_the_only_router() {
+        let (local_node, other) = (NodeId::new("own").expect("name"), NodeId::new("other").expect("name"));
         let first = Catalog::default();
-        assert!(takes_over(&first, &own, false, || false), "nobody else decides");
-        assert!(!takes_over(&first, &own, true, || true), "it has not met the others");
-        let second = Catalog { routers: vec![other, own.clone()], ..Catalog::default() };
-        assert!(!takes_over(&second, &own, false, || false) && takes_over(&second, &own, false, || true));
-        let blank = Catalog { blank: true, ..Catalog::default() };
-        assert!(!takes_over(&blank, &own, false, || true), "records are on their way");
+        assert!(should_own_slots(&first, &local_node, false, || false), "no other router exists");
+        assert!(!should_own_slots(&first, &local_node, true, || true), "the node has not found its peers");
+        let second = Catalog { routers: vec![other, local_node.clone()], ..Catalog::default() };
+        assert!(!should_own_slots(&second, &local_node, false, || false) && should_own_slots(&second, &local_node, false, || true));
+        let unsynced = Catalog { is_syncing: true, ..Catalog::default() };
+        assert!(!should_own_slots(&unsynced, &local_node, false, || true), "node records have not arrived");
     }
 
     #[test]
-    fn an_entry_says_what_is_wished_until_it_is_taken_back() {
-        let (standing, model) = (Standing::default(), ModelId::new("m").expect("name"));
-        assert_eq!(standing.entry(), (Lifecycle::Warming, BTreeMap::new()));
-        standing.warm();
-        assert!(!standing.wish(vec![(model.clone(), 1)]), "one part is no news");
-        assert!(standing.wish(vec![(model.clone(), 4)]) && !standing.wish(vec![(model.clone(), 4)]));
-        assert_eq!(standing.entry().1["parts.m"], "4");
-        assert!(standing.wish(vec![(model, 1)]), "labels stay in the directory, so it is taken back by a word");
-        assert_eq!(standing.entry(), (Lifecycle::Serving, BTreeMap::from([("parts.m".to_owned(), "1".to_owned())])));
-        standing.drain();
-        assert_eq!(standing.entry().0, Lifecycle::Draining);
+    fn directory_entry_reflects_lifecycle_and_partition_counts() {
+        let (ownership, model) = (OwnershipState::default(), ModelId::new("m").expect("name"));
+        assert_eq!(ownership.directory_entry(), (Lifecycle::Warming, BTreeMap::new()));
+        ownership.mark_warm();
+        assert!(!ownership.update_partitions(vec![(model.clone(), 1)]), "one partition is the default");
+        assert!(ownership.update_partitions(vec![(model.clone(), 4)]) && !ownership.update_partitions(vec![(model.clone(), 4)]));
+        assert_eq!(ownership.directory_entry().1["parts.m"], "4");
+        assert!(ownership.update_partitions(vec![(model, 1)]), "labels persist, so a return to 1 must be published");
+        assert_eq!(ownership.directory_entry(), (Lifecycle::Serving, BTreeMap::from([("parts.m".to_owned(), "1".to_owned())])));
+        ownership.drain();
+        assert_eq!(ownership.directory_entry().0, Lifecycle::Draining);
     }
 }

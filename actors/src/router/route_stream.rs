@@ -1,22 +1,22 @@
 //! The server side of route streams.
 //!
-//! The actor keeps each stream's sending half and writes to it without blocking. One task per stream reads the other
-//! half and turns frames and the end of the stream into messages.
+//! The actor keeps each stream's sending half and writes to it without blocking. One task per
+//! stream reads the other half and turns frames and the end of the stream into messages.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::Tasks;
+use starling_cluster::supervision::TaskSpawner;
 use starling_cluster::transport::stream::Acceptor;
-use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::RpcError;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
 use starling_metrics::Metric;
-use starling_protocol::decision::Outcome;
+use starling_protocol::decision::RequestOutcome;
 use starling_protocol::generate::NO_DEADLINE;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RequestProgress;
 use starling_router::core::RouteId;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -27,13 +27,14 @@ use super::rejection::NO_SPARE_CAPACITY;
 /// How long a reservation may outlive its request's deadline if the client never closes the stream.
 const DEADLINE_GRACE: Duration = Duration::from_secs(5);
 
-/// Progress messages forwarded per stream: enough for `Admitted`, `Prefilled` and `Failed`. The rest are dropped.
+/// Progress messages forwarded per stream: enough for `Admitted`, `Prefilled` and `Failed`. The
+/// rest are dropped.
 const MAX_PROGRESS_MESSAGES: usize = 3;
 
 /// The route streams of one run of the actor.
 pub(super) struct RouteStreams {
     mailbox: Handle<ShardMsg>,
-    tasks: Tasks,
+    tasks: TaskSpawner,
     next_id: u64,
     /// The stream of the `Route` message being handled.
     pending: Option<(RouteId, PendingStream)>,
@@ -41,11 +42,12 @@ pub(super) struct RouteStreams {
 }
 
 impl RouteStreams {
-    pub(super) fn new(mailbox: Handle<ShardMsg>, tasks: Tasks) -> Self {
+    pub(super) fn new(mailbox: Handle<ShardMsg>, tasks: TaskSpawner) -> Self {
         Self { mailbox, tasks, next_id: 0, pending: None, open: HashMap::new() }
     }
 
-    /// Assigns an ID to a new stream, which must be accepted or failed before the next one is registered.
+    /// Assigns an ID to a new stream, which must be accepted or failed before the next one is
+    /// registered.
     pub(super) fn register(&mut self, stream: PendingStream) -> RouteId {
         let id = RouteId(self.next_id);
         self.next_id += 1;
@@ -53,8 +55,8 @@ impl RouteStreams {
         id
     }
 
-    /// Sends a frame, accepting the stream with it if necessary. An empty frame means that the request is queued.
-    /// Returns `false` if the client is gone or not reading.
+    /// Sends a frame, accepting the stream with it if necessary. An empty frame means that the
+    /// request is queued. Returns `false` if the client is gone or not reading.
     pub(super) fn send(&mut self, id: RouteId, frame: Bytes) -> bool {
         let Some(stream) = self.take_pending(id) else {
             return self.open.get(&id).is_some_and(|tx| tx.try_send(frame).is_ok());
@@ -66,11 +68,11 @@ impl RouteStreams {
         self.tasks.spawn(read_progress(guard, rx, stream.time_left))
     }
 
-    pub(super) fn fail(&mut self, id: RouteId, fault: Fault) {
+    pub(super) fn fail(&mut self, id: RouteId, error: RpcError) {
         if let Some(stream) = self.take_pending(id) {
-            reject(stream.acceptor, fault);
+            reject(stream.acceptor, error);
         } else if let Some(tx) = self.open.remove(&id) {
-            tx.fail(fault);
+            tx.fail(error);
         }
     }
 
@@ -93,10 +95,10 @@ impl RouteStreams {
 }
 
 /// Rejects a stream that has not been accepted and counts the outcome.
-pub(super) fn reject(acceptor: Acceptor, fault: Fault) {
-    let is_best_effort = fault.param.as_deref() == Some(NO_SPARE_CAPACITY);
-    count_decision(if is_best_effort { NO_SPARE_CAPACITY } else { fault.kind.label() });
-    acceptor.reject(fault);
+pub(super) fn reject(acceptor: Acceptor, error: RpcError) {
+    let is_best_effort = error.param.as_deref() == Some(NO_SPARE_CAPACITY);
+    count_decision(if is_best_effort { NO_SPARE_CAPACITY } else { error.kind.label() });
+    acceptor.reject(error);
 }
 
 fn count_decision(outcome: &'static str) {
@@ -107,7 +109,7 @@ fn count_decision(outcome: &'static str) {
 struct ReleaseGuard {
     mailbox: Handle<ShardMsg>,
     id: RouteId,
-    outcome: Option<Outcome>,
+    outcome: Option<RequestOutcome>,
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -126,8 +128,9 @@ async fn read_progress(mut guard: ReleaseGuard, mut rx: StreamRx, time_left: Dur
         let mut forwarded = 0;
         while let Some(Ok(frame)) = rx.recv().await {
             match rmp_serde::from_slice(&frame) {
-                // The client closes the stream next, so the outcome is sent with the release to save a message.
-                Ok(RouteNote::Ended(outcome)) => guard.outcome = Some(outcome),
+                // The client closes the stream next, so the outcome is sent with the release to
+                // save a message.
+                Ok(RequestProgress::Completed(outcome)) => guard.outcome = Some(outcome),
                 Ok(progress) if forwarded < MAX_PROGRESS_MESSAGES => {
                     forwarded += 1;
                     guard.mailbox.cast(ShardMsg::Progress(guard.id, progress)).ok();

@@ -1,8 +1,7 @@
-//! The side that wants the blocks: opens a ticket at another worker and brings what it grants.
+//! The consumer side of a transfer: opens a lease on another worker and pulls the granted blocks.
 //!
-//! Called by a worker for a request whose first blocks are elsewhere. It returns when nothing is under way any more, with
-//! what came: all of it, the beginning of it, or nothing. Never: an error; the caller computes what did not come.
-//! Bounds: the ticket's lease, renewed while the holder works; the request's own deadline at its caller.
+//! A failed pull returns the prefix received so far, and the caller recomputes the rest. The lease
+//! is renewed while the producer is responsive; the caller enforces the request deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use std::time::Instant;
 
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_cluster::transport::stream::StreamTx;
 use starling_ids::AttemptId;
 use starling_ids::TokenId;
@@ -21,263 +20,267 @@ use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
 use tokio::time::timeout;
 
-use crate::engine_handle::blocks::Blocks;
-use super::agent::connector::KvFace;
+use crate::engine_handle::blocks::BlockGuard;
+use super::agent::connector::KvConnector;
 use super::agent::lease_guards::ConsumerLease;
 use super::agent::message::ConsumerOp;
-use super::agent::message::News;
-use super::agent::message::Way;
-use super::lease::End;
-use super::lease::HolderTicket;
-use super::lease::Party;
-use super::lease::consumer::Wanted;
-use super::lease::producer::Asked;
-use super::lease::producer::Word;
-use super::wire::KvAsk;
-use super::wire::KvOpened;
-use super::wire::Say;
-use super::wire::Told;
+use super::agent::message::LeaseEvent;
+use super::agent::message::TransferRoute;
+use super::lease::LeaseOutcome;
+use super::lease::ProducerLeaseId;
+use super::lease::TransferPeer;
+use super::lease::consumer::ConsumerLeaseSpec;
+use super::lease::producer::LeaseRequest;
+use super::lease::producer::LeaseOp;
+use super::wire::KvTransferRequest;
+use super::wire::KvTransferAccepted;
+use super::wire::ConsumerMsg;
+use super::wire::ProducerMsg;
 
-/// Longest wait for the holder's yes or no; it answers at once, so longer means that it is frozen.
-const OPEN_MAX: Duration = Duration::from_millis(1_500);
+/// A healthy producer accepts or rejects a lease immediately, so a longer wait means it is frozen.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// What to bring.
-pub(crate) struct Pull<'a> {
+pub(crate) struct PullRequest<'a> {
     pub(crate) mesh: &'a Mesh,
-    pub(crate) kv: &'a Arc<KvFace>,
+    pub(crate) kv: &'a Arc<KvConnector>,
     pub(crate) source: &'a KvSource,
     pub(crate) spec: &'a GenerateSpec,
     pub(crate) context: &'a Context,
-    /// Leading blocks that are here.
-    pub(crate) first: usize,
-    /// Leading blocks that are wanted at most.
-    pub(crate) blocks: usize,
-    /// The request runs at the holder, as this attempt, and is to be handed over.
-    pub(crate) live: Option<AttemptId>,
-    /// Which answer of the request.
+    /// Number of leading blocks already cached locally.
+    pub(crate) first_block: usize,
+    /// Maximum prefix length in blocks, including the cached ones.
+    pub(crate) max_blocks: usize,
+    /// For a migration, the attempt that is running on the producer.
+    pub(crate) migrating_attempt: Option<AttemptId>,
     pub(crate) choice: u32,
-    /// Until when to wait for blocks that could be computed instead.
-    pub(crate) until: Option<Instant>,
+    /// When to stop waiting and recompute instead.
+    pub(crate) deadline: Option<Instant>,
 }
 
-impl Pull<'_> {
-    /// Its time is over; never, when it has no bound but its lease.
-    async fn late(&self) {
-        match self.until {
-            Some(until) => tokio::time::sleep_until(until.into()).await,
+impl PullRequest<'_> {
+    /// Never resolves if there is no deadline.
+    async fn wait_for_deadline(&self) {
+        match self.deadline {
+            Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
             None => std::future::pending().await,
         }
     }
 }
 
-/// What the holder said beside blocks.
+/// Request progress reported during a pull.
 #[derive(Debug)]
-pub(crate) enum Heard {
-    /// Its engine's news of the answer.
+pub(crate) enum PullEvent {
+    /// Output from the producer's engine.
     Frame(GenerateFrame),
-    /// A live request is to end there at the next chance.
-    Cut,
-    /// This answer has ended there by itself, and its client was told.
-    Over,
-    /// A live request has ended there: all its tokens, and how many of them lie in its blocks.
-    Last {
+    /// The consumer has caught up and requested cutover.
+    CutoverRequested,
+    /// The choice finished on the producer, which has notified the client.
+    Finished,
+    /// The producer has stopped the sequence. `tokens` holds its prompt and output.
+    Cutover {
         tokens: Vec<TokenId>,
-        computed: usize,
-        /// When its last step there ended, by this clock, at the earliest.
-        paused: Instant,
+        num_computed_tokens: usize,
+        /// Lower bound, on the local clock, of when the producer's last step ended.
+        paused_at: Instant,
     },
 }
 
-/// Brings blocks into `room`; what came, from block `first` on, and how it ended. What the holder says besides goes to `heard`.
-pub(crate) async fn pull(pull: &Pull<'_>, room: Blocks, mut heard: impl FnMut(Heard) + Send) -> (Option<Blocks>, End) {
-    let holder = Party { worker: pull.source.worker.clone(), incarnation: pull.source.incarnation };
-    let attempt = AttemptId(pull.context.attempt.0.saturating_add(1));
-    let wanted = Wanted {
-        holder: holder.clone(),
-        first: u32::try_from(pull.first).unwrap_or(u32::MAX),
-        room: room.slots().to_vec(),
-        block_bytes: pull.kv.memory.block_bytes,
+/// Pulls blocks into `reserved`. Once no transfer is in flight, returns the contiguous blocks
+/// received from `first_block` on and the lease outcome.
+pub(crate) async fn pull_blocks(request: &PullRequest<'_>, reserved: BlockGuard, mut on_event: impl FnMut(PullEvent) + Send) -> (Option<BlockGuard>, LeaseOutcome) {
+    let producer = TransferPeer { worker: request.source.worker.clone(), incarnation: request.source.incarnation };
+    let attempt = AttemptId(request.context.attempt.0.saturating_add(1));
+    let spec = ConsumerLeaseSpec {
+        producer: producer.clone(),
+        first_block: u32::try_from(request.first_block).unwrap_or(u32::MAX),
+        reserved: reserved.slots().to_vec(),
+        block_bytes: request.kv.memory.block_bytes,
     };
-    let Ok(mut lease) = pull.kv.want(wanted, room).await else { return (None, End::Broken) };
-    let end = match open(pull, &lease, &holder, attempt).await {
-        Ok(open) => bring(pull, &mut lease, open, &mut heard).await,
-        Err(end) => end,
+    let Ok(mut lease) = request.kv.open_consumer_lease(spec, reserved).await else { return (None, LeaseOutcome::Failed) };
+    let outcome = match open_stream(request, &lease, &producer, attempt).await {
+        Ok(lease_stream) => receive_blocks(request, &mut lease, lease_stream, &mut on_event).await,
+        Err(outcome) => outcome,
     };
-    lease.close(end);
-    // What is under way has its own deadline.
+    lease.close(outcome);
+    // In-flight transfers have their own deadlines, so this wait is bounded.
     loop {
         match lease.events.recv().await {
-            Some(News::Settled { end: how, ready }) => return (Some(ready), how),
-            Some(News::Renew | News::Ended) => {}
-            None => return (None, End::Broken),
+            Some(LeaseEvent::Settled { outcome: final_outcome, received }) => return (Some(received), final_outcome),
+            Some(LeaseEvent::Renew | LeaseEvent::Ended) => {}
+            None => return (None, LeaseOutcome::Failed),
         }
     }
 }
 
-/// An open ticket.
-struct Open {
-    theirs: HolderTicket,
+/// The control stream of an accepted lease.
+struct LeaseStream {
+    remote_id: ProducerLeaseId,
     attempt: AttemptId,
-    stream: Opened,
+    stream: OpenedStream,
 }
 
-impl Open {
-    fn say(&self, word: Word) {
-        say(&self.stream.tx, Say { ticket: self.theirs, attempt: self.attempt, word });
+impl LeaseStream {
+    fn send(&self, op: LeaseOp) {
+        send_to_producer(&self.stream.tx, ConsumerMsg { lease_id: self.remote_id, attempt: self.attempt, op });
     }
 }
 
-async fn open(pull: &Pull<'_>, lease: &ConsumerLease, holder: &Party, attempt: AttemptId) -> Result<Open, End> {
-    let kv = pull.kv;
-    let asked = Asked {
-        taker: kv.party.clone(),
-        ticket: lease.ticket,
-        holder: holder.clone(),
-        request: pull.context.request,
+async fn open_stream(request: &PullRequest<'_>, lease: &ConsumerLease, producer: &TransferPeer, attempt: AttemptId) -> Result<LeaseStream, LeaseOutcome> {
+    let kv = request.kv;
+    let lease_request = LeaseRequest {
+        consumer: kv.peer_id.clone(),
+        lease_id: lease.lease_id,
+        producer: producer.clone(),
+        request: request.context.request,
         attempt,
-        layout: kv.layout,
+        layout_digest: kv.layout_digest,
         block_bytes: kv.memory.block_bytes,
-        choice: pull.choice,
-        shape: kv.shape,
-        numbers: kv.numbers,
+        choice: request.choice,
+        kv_layout: kv.kv_layout,
+        numerics_digest: kv.numerics_digest,
     };
-    let ask = KvAsk {
-        asked,
-        spec: pull.spec.clone(),
-        compute: pull.source.compute,
-        blocks: u32::try_from(pull.blocks).unwrap_or(u32::MAX),
-        priority: pull.context.priority,
-        live: pull.live,
-        first: u32::try_from(pull.first).unwrap_or(u32::MAX),
-        whole: pull.source.compute,
+    let transfer_request = KvTransferRequest {
+        lease_request,
+        spec: request.spec.clone(),
+        run_prefill: request.source.compute,
+        max_blocks: u32::try_from(request.max_blocks).unwrap_or(u32::MAX),
+        priority: request.context.priority,
+        migrating_attempt: request.migrating_attempt,
+        first_block: u32::try_from(request.first_block).unwrap_or(u32::MAX),
+        migrate_after_prefill: request.source.compute,
     };
-    let body = rmp_serde::to_vec(&ask).map_err(|_| End::Broken)?;
-    let (node, endpoint) = (&holder.worker.node, endpoints::worker_kv(holder.worker.index));
-    let opening = pull.mesh.open(node, holder.incarnation, &endpoint, pull.context.clone(), body.into());
+    let body = rmp_serde::to_vec(&transfer_request).map_err(|_| LeaseOutcome::Failed)?;
+    let (node, endpoint) = (&producer.worker.node, endpoints::worker_kv(producer.worker.index));
+    let opening = request.mesh.open(node, producer.incarnation, &endpoint, request.context.clone(), body.into());
     let opened = tokio::select! {
         biased;
-        opened = timeout(OPEN_MAX, opening) => opened,
-        () = pull.late() => return Err(End::Late),
+        opened = timeout(OPEN_TIMEOUT, opening) => opened,
+        () = request.wait_for_deadline() => return Err(LeaseOutcome::TimedOut),
     };
     let stream = match opened {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::info!(holder = %holder.worker, %error, "the ticket was refused; computing here");
-            return Err(End::Aborted);
+            tracing::info!(producer = %producer.worker, %error, "KV lease rejected; recomputing locally");
+            return Err(LeaseOutcome::Aborted);
         }
-        Err(_) => return Err(End::PeerGone),
+        Err(_) => return Err(LeaseOutcome::PeerLost),
     };
-    let opened: KvOpened = rmp_serde::from_slice(&stream.reply).map_err(|_| End::Broken)?;
+    let opened: KvTransferAccepted = rmp_serde::from_slice(&stream.reply).map_err(|_| LeaseOutcome::Failed)?;
     let region = opened.memory.region;
-    let order = other_order(kv, &opened)?;
+    let convert_from = layout_to_convert(kv, &opened)?;
     let session = tokio::select! {
         biased;
         session = kv.agent.session(opened.memory) => session,
-        () = pull.late() => return Err(End::Late),
+        () = request.wait_for_deadline() => return Err(LeaseOutcome::TimedOut),
     };
     let session = session.map_err(|error| {
-        tracing::warn!(holder = %holder.worker, %error, "no way to its memory; computing here");
-        End::Broken
+        tracing::warn!(producer = %producer.worker, %error, "failed to connect to producer's KV pool; recomputing locally");
+        LeaseOutcome::Failed
     })?;
-    let route = Way { session, region, order };
-    lease.call(|reply| ConsumerOp::Accepted { remote: opened.ticket, route, reply }).await.map_err(|_| End::Expired)?;
-    Ok(Open { theirs: opened.ticket, attempt, stream })
+    let route = TransferRoute { session, region, convert_from };
+    lease.call(|reply| ConsumerOp::Accepted { remote: opened.lease_id, route, reply }).await.map_err(|_| LeaseOutcome::Expired)?;
+    Ok(LeaseStream { remote_id: opened.lease_id, attempt, stream })
 }
 
-/// The holder's layout, when its blocks must be put into the order of those here.
-fn other_order(kv: &KvFace, opened: &KvOpened) -> Result<Option<KvLayout>, End> {
-    if opened.memory.layout == kv.layout {
+/// Returns the producer's layout if its blocks need conversion.
+fn layout_to_convert(kv: &KvConnector, opened: &KvTransferAccepted) -> Result<Option<KvLayout>, LeaseOutcome> {
+    if opened.memory.layout_digest == kv.layout_digest {
         return Ok(None);
     }
-    let theirs = opened.shape.filter(|theirs| kv.shape.is_some_and(|ours| ours.differs_in_order_alone(theirs)));
-    // It opens a ticket for another layout only when it was told that the numbers are the same.
-    theirs.map(Some).ok_or(End::Broken)
+    let remote = opened.kv_layout.filter(|remote| kv.kv_layout.is_some_and(|local| local.differs_only_in_order(remote)));
+    // The producer accepts a different layout only if the numerics digests match.
+    remote.map(Some).ok_or(LeaseOutcome::Failed)
 }
 
-/// Listens to the holder until all it has to give is here.
-async fn bring(
-    pull: &Pull<'_>,
+/// Handles producer messages until all granted blocks are received or the lease ends.
+async fn receive_blocks(
+    request: &PullRequest<'_>,
     lease: &mut ConsumerLease,
-    mut open: Open,
-    heard: &mut (impl FnMut(Heard) + Send),
-) -> End {
-    let remote = open.theirs;
-    let (mut granted, mut sealed, mut answered) = (0, false, !pull.source.compute);
-    // A live request goes on until what it had at first is here.
-    let (mut goes_on, mut cut) = (pull.live.is_some(), None);
-    let end = loop {
-        if sealed && answered && !lease.events.is_closed() && *lease.progress.borrow() >= granted {
-            if !goes_on {
-                break End::Complete;
+    mut lease_stream: LeaseStream,
+    on_event: &mut (impl FnMut(PullEvent) + Send),
+) -> LeaseOutcome {
+    let remote = lease_stream.remote_id;
+    let (mut granted, mut sealed, mut first_token_done) = (0, false, !request.source.compute);
+    // A migrating request keeps running on the source until its initial blocks are received.
+    let (mut needs_cutover, mut cutover_at) = (request.migrating_attempt.is_some(), None);
+    let outcome = loop {
+        if sealed && first_token_done && !lease.events.is_closed() && *lease.progress.borrow() >= granted {
+            if !needs_cutover {
+                break LeaseOutcome::Complete;
             }
-            (goes_on, sealed, cut) = (false, false, Some(Instant::now()));
-            open.say(Word::Cut);
-            heard(Heard::Cut);
+            (needs_cutover, sealed, cutover_at) = (false, false, Some(Instant::now()));
+            lease_stream.send(LeaseOp::Cutover);
+            on_event(PullEvent::CutoverRequested);
         }
         tokio::select! {
             biased;
-            told = open.stream.rx.recv() => match told.and_then(Result::ok).map(|bytes| rmp_serde::from_slice(&bytes)) {
-                Some(Ok(Told::Blocks(grant, blocks))) => {
-                    granted += blocks.iter().filter(|block| (pull.first..pull.blocks).contains(&(block.index as usize))).count();
+            message = lease_stream.stream.rx.recv() => match message.and_then(Result::ok).map(|bytes| rmp_serde::from_slice(&bytes)) {
+                Some(Ok(ProducerMsg::Blocks(grant, blocks))) => {
+                    granted += blocks.iter().filter(|block| (request.first_block..request.max_blocks).contains(&(block.index as usize))).count();
                     if lease.call(|reply| ConsumerOp::Granted { remote, grant, blocks, reply }).await.is_err() {
-                        break End::Expired;
+                        break LeaseOutcome::Expired;
                     }
                 }
-                Some(Ok(Told::Frame(frame))) => {
-                    answered = true;
-                    heard(Heard::Frame(frame));
+                Some(Ok(ProducerMsg::Frame(frame))) => {
+                    first_token_done = true;
+                    on_event(PullEvent::Frame(frame));
                 }
-                Some(Ok(Told::Sealed)) => sealed = true,
-                Some(Ok(Told::Last { tokens, computed, ran_on_us, left_us })) => {
-                    (goes_on, sealed) = (false, true);
-                    let paused = paused(cut.zip(ran_on_us), left_us);
-                    heard(Heard::Last { tokens, computed: computed as usize, paused });
+                Some(Ok(ProducerMsg::EndOfBlocks)) => sealed = true,
+                Some(Ok(ProducerMsg::Cutover { tokens, num_computed_tokens, cutover_delay_us, paused_for_us })) => {
+                    (needs_cutover, sealed) = (false, true);
+                    let paused_at = estimate_pause_start(cutover_at.zip(cutover_delay_us), paused_for_us);
+                    on_event(PullEvent::Cutover { tokens, num_computed_tokens: num_computed_tokens as usize, paused_at });
                 }
-                Some(Ok(Told::Over)) => {
-                    (goes_on, sealed) = (false, true);
-                    heard(Heard::Over);
+                Some(Ok(ProducerMsg::Finished)) => {
+                    (needs_cutover, sealed) = (false, true);
+                    on_event(PullEvent::Finished);
                 }
-                Some(Ok(Told::Alive)) => {
+                Some(Ok(ProducerMsg::Heartbeat)) => {
                     if lease.call(|reply| ConsumerOp::Heartbeat { reply }).await.is_err() {
-                        break End::Expired;
+                        break LeaseOutcome::Expired;
                     }
                 }
-                // What a newer release says besides is not needed here.
+                // Ignore unknown messages from newer releases.
                 Some(Err(_)) => {}
-                None => break End::PeerGone,
+                None => break LeaseOutcome::PeerLost,
             },
             Ok(()) = lease.progress.changed() => {}
-            told = lease.events.recv() => match told {
-                // A word that was left out for want of credit is said again.
-                Some(News::Renew) => open.say(if cut.is_some() { Word::Cut } else { Word::Renew }),
-                // A transfer failed, or the lease is over; the settling follows.
-                _ => break End::Broken,
+            event = lease.events.recv() => match event {
+                // Repeat the cutover request, which may have been dropped for lack of flow-control
+                // credit.
+                Some(LeaseEvent::Renew) => lease_stream.send(if cutover_at.is_some() { LeaseOp::Cutover } else { LeaseOp::Renew }),
+                // A transfer failed or the lease expired; `Settled` follows.
+                _ => break LeaseOutcome::Failed,
             },
-            () = pull.late() => break End::Late,
+            () = request.wait_for_deadline() => break LeaseOutcome::TimedOut,
         }
     };
-    open.say(if end == End::Complete { Word::Complete } else { Word::Abort });
-    let Opened { tx, .. } = open.stream;
+    lease_stream.send(if outcome == LeaseOutcome::Complete { LeaseOp::Complete } else { LeaseOp::Abort });
+    let OpenedStream { tx, .. } = lease_stream.stream;
     tx.end();
-    end
+    outcome
 }
 
-/// When a request stopped at its holder, not later than it did: what the holder says of its own clock, beside when it was
-/// told to stop by this one, so that the word's way counts; without that, beside now.
-fn paused(cut: Option<(Instant, i64)>, left_us: u64) -> Instant {
+/// Estimates, on the local clock, when the producer stopped the sequence.
+///
+/// Adding the producer's reported delay to the time of the cutover request gives a lower bound that
+/// accounts for network latency. Without a cutover request, the reported pause is subtracted from
+/// the current time.
+fn estimate_pause_start(cutover_at: Option<(Instant, i64)>, paused_for_us: u64) -> Instant {
     let now = Instant::now();
-    let before = |then: Instant, us: u64| then.checked_sub(Duration::from_micros(us)).unwrap_or(then);
-    let by_way = cut.map(|(cut, ran_on_us)| match u64::try_from(ran_on_us) {
-        Ok(after) => cut + Duration::from_micros(after),
-        Err(_) => before(cut, ran_on_us.unsigned_abs()),
+    let subtract_us = |instant: Instant, us: u64| instant.checked_sub(Duration::from_micros(us)).unwrap_or(instant);
+    let from_cutover = cutover_at.map(|(cutover_at, cutover_delay_us)| match u64::try_from(cutover_delay_us) {
+        Ok(after) => cutover_at + Duration::from_micros(after),
+        Err(_) => subtract_us(cutover_at, cutover_delay_us.unsigned_abs()),
     });
-    let by_now = before(now, left_us);
-    by_way.map_or(by_now, |by_way| by_way.min(by_now))
+    let from_now = subtract_us(now, paused_for_us);
+    from_cutover.map_or(from_now, |from_cutover| from_cutover.min(from_now))
 }
 
-/// A word that finds no credit is left out: the lease says the same later.
-fn say(tx: &StreamTx, say: Say) {
-    if let Ok(bytes) = rmp_serde::to_vec(&say) {
+/// Drops the message if the stream has no flow-control credit; the next renewal or lease expiry
+/// covers the loss.
+fn send_to_producer(tx: &StreamTx, message: ConsumerMsg) {
+    if let Ok(bytes) = rmp_serde::to_vec(&message) {
         tx.try_send(bytes.into()).ok();
     }
 }

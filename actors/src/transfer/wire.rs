@@ -1,92 +1,86 @@
-//! The words of two transfer agents about one ticket. They travel on one stream between the two workers, authenticated by
-//! its link; the bytes of blocks do not.
+//! Control messages of a KV lease, sent on one authenticated stream between the two workers. Block
+//! data uses a separate transport.
 //!
-//! These cross nodes as MessagePack. Fields are only ever appended, each with a default.
+//! The encoding is MessagePack. New fields must be appended and have a default.
 
 use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::AttemptId;
 use starling_ids::TokenId;
 use starling_kv::layout::KvLayout;
-use starling_kv_transport::Descriptor;
+use starling_kv_transport::RegionDescriptor;
 use starling_kv_transport::GrantToken;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
 
-use super::lease::Granted;
-use super::lease::HolderTicket;
-use super::lease::producer::Asked;
-use super::lease::producer::Word;
+use super::lease::GrantedBlock;
+use super::lease::ProducerLeaseId;
+use super::lease::producer::LeaseRequest;
+use super::lease::producer::LeaseOp;
 
-/// The first body of a stream to a worker's KV endpoint.
+/// Opens a stream to a worker's KV endpoint.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct KvAsk {
-    /// The ticket.
-    pub(crate) asked: Asked,
-    /// The request, whole: the blocks are those of its prompt.
+pub(crate) struct KvTransferRequest {
+    pub(crate) lease_request: LeaseRequest,
+    /// The request whose prompt identifies the blocks.
     pub(crate) spec: GenerateSpec,
-    /// Compute the prompt and its first token; else give what is there.
-    pub(crate) compute: bool,
-    /// Leading blocks that are wanted.
-    pub(crate) blocks: u32,
-    /// Priority of the request.
+    /// Whether to prefill and sample the first token. Otherwise only cached blocks are granted.
+    pub(crate) run_prefill: bool,
+    /// Maximum prefix length in blocks.
+    pub(crate) max_blocks: u32,
     pub(crate) priority: i32,
-    /// It runs at the holder, as this attempt, and shall go on at the taker.
+    /// For a migration, the attempt that is running on the producer.
     #[serde(default)]
-    pub(crate) live: Option<AttemptId>,
-    /// Leading blocks that the taker has.
+    pub(crate) migrating_attempt: Option<AttemptId>,
+    /// Number of leading blocks that the consumer already has.
     #[serde(default)]
-    pub(crate) first: u32,
-    /// What is computed for the taker is handed over to it with the first token, the last block filled in part.
+    pub(crate) first_block: u32,
+    /// Whether to migrate the sequence, including its partial last block, after the first token.
     #[serde(default)]
-    pub(crate) whole: bool,
+    pub(crate) migrate_after_prefill: bool,
 }
 
-/// What the holder accepts with.
+/// The producer's reply when it accepts a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KvOpened {
-    /// Its name for the ticket.
-    pub(crate) ticket: HolderTicket,
-    /// How to reach its memory.
-    pub(crate) memory: Descriptor,
-    /// How its blocks are laid out, as far as its engine says.
+pub(crate) struct KvTransferAccepted {
+    pub(crate) lease_id: ProducerLeaseId,
+    /// Address of the producer's KV pool.
+    pub(crate) memory: RegionDescriptor,
+    /// `None` if the engine does not report its layout.
     #[serde(default)]
-    pub(crate) shape: Option<KvLayout>,
+    pub(crate) kv_layout: Option<KvLayout>,
 }
 
-/// What the holder says on an open ticket.
+/// A message from producer to consumer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Told {
+pub(crate) enum ProducerMsg {
     /// Blocks that may be pulled under a grant.
-    Blocks(GrantToken, Vec<Granted>),
-    /// The first token, and whatever else its engine said.
+    Blocks(GrantToken, Vec<GrantedBlock>),
+    /// Prefill output with the first token.
     Frame(GenerateFrame),
-    /// No more blocks will come; of a live request, none that were full when the ticket was opened.
-    Sealed,
-    /// It still works.
-    Alive,
-    /// A live request has ended at the holder: all its tokens, and how many of them lie in its blocks; `ran_on_us` after the
-    /// holder heard that it was to be cut, its last step ended (before that, when negative), and it was `left_us` ago when
-    /// this was said.
-    Last {
+    /// All blocks have been granted; for a migration, all that were full when the lease opened.
+    EndOfBlocks,
+    /// Extends the consumer's lease.
+    Heartbeat,
+    /// The producer has stopped the sequence. `tokens` holds its prompt and output.
+    Cutover {
         tokens: Vec<TokenId>,
-        computed: u32,
+        num_computed_tokens: u32,
+        /// Time from receiving the cutover request to the end of the last step; may be negative.
         #[serde(default)]
-        ran_on_us: Option<i64>,
+        cutover_delay_us: Option<i64>,
+        /// Time from the end of the last step to this message.
         #[serde(default)]
-        left_us: u64,
+        paused_for_us: u64,
     },
-    /// This answer of a live request ended at the holder by itself; others go on.
-    Over,
+    /// This choice finished before cutover; other choices are still running.
+    Finished,
 }
 
-/// What the taker says on an open ticket.
+/// A message from consumer to producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Say {
-    /// The holder's name for the ticket.
-    pub(crate) ticket: HolderTicket,
-    /// The attempt.
+pub(crate) struct ConsumerMsg {
+    pub(crate) lease_id: ProducerLeaseId,
     pub(crate) attempt: AttemptId,
-    /// What.
-    pub(crate) word: Word,
+    pub(crate) op: LeaseOp,
 }

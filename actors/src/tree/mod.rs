@@ -1,25 +1,25 @@
-//! The cast's part of a node's actor tree, built in one place.
+//! Builds a node's supervision tree of inference actors.
 //!
 //! ```text
-//! workers            supervisor, in the worker role
-//! ├─ workers/transfer  TransferAgent: KV blocks between workers
-//! ├─ workers/0       Worker: one engine
+//! workers              supervisor, on worker nodes
+//! ├─ workers/transfer  KV transfers between workers
+//! ├─ workers/0         one engine per worker
 //! └─ workers/N
-//! router             supervisor, in the router role
-//! ├─ router/indexer  Indexer: prefixes and loads of all workers
-//! ├─ router/shard    RouterShard: decides, reserves
-//! └─ router/budgets  BudgetOwner: leases on the budgets of tenants
-//! planner            supervisor, in the router role
-//! └─ planner/lead    Planner: roles and numbers of the workers of the models that this node leads
+//! router               supervisor, on router nodes
+//! ├─ router/indexer    prefix index and load reports
+//! ├─ router/shard      routing, queueing and reservations
+//! └─ router/budgets    quota leases for tenant rate limits
+//! planner              supervisor, on router nodes
+//! └─ planner/lead      autoscaling for the models that this node leads
 //! ```
 //!
-//! Called by the program that assembles a node. The gateway adds its own supervisor beside these.
+//! The gateway adds its own supervisor alongside these.
 
 #[cfg(test)]
 mod tests;
 
-use crate::worker::config::WorkerRole;
-use crate::worker::config::EngineManner;
+use crate::worker::config::WorkerConfig;
+use crate::worker::config::EngineOptions;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,96 +29,99 @@ use starling_cluster::discovery::Lifecycle;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::Policy;
+use starling_cluster::supervision::RestartPolicy;
 use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SuperviseError;
+use starling_cluster::supervision::SupervisorError;
 use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::supervision::child;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_ids::BlockHash;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
-use starling_kv::offload::TierOptions;
-use starling_kv_transport::Ways;
+use starling_kv::offload::OffloadOptions;
+use starling_kv_transport::TransportPreference;
 use thiserror::Error;
 
 use crate::catalog::model_cards;
 use crate::client::ClusterClient;
 use crate::indexer::Indexer;
 use crate::indexer::IndexerArgs;
-use crate::indexer::handle::Knowledge;
+use crate::indexer::handle::IndexHandle;
 use crate::planner::Planner;
 use crate::planner::PlannerOptions;
 use crate::planner::PlannerShared;
 use crate::rate_limit::actor;
-use crate::rate_limit::actor::BudgetOwner;
+use crate::rate_limit::actor::QuotaActor;
 use crate::router::RouterShard;
-use crate::router::ShardRules;
-use crate::router::ShardShared;
-use crate::transfer::AgentShared;
+use crate::router::ShardConfig;
+use crate::router::ShardHandle;
+use crate::transfer::TransferAgentHandle;
 use crate::transfer::TransferAgent;
-use crate::catalog::cache::View;
+use crate::catalog::cache::CatalogCache;
 use crate::worker::Worker;
 use crate::worker::admin::register_admin_ops;
 use crate::worker::register_endpoints;
-use crate::worker::context::WorkerShared;
-use starling_protocol::decision::Receipt;
+use crate::worker::context::WorkerContext;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyError;
 use starling_router::queue::QueueConfig;
-use starling_router::sharding::partitioning::SpreadRule;
+use starling_router::sharding::partitioning::PartitionConfig;
 
 
 
-/// Which parts of the cast a node runs.
+/// Selects and configures the actors that a node runs.
 #[derive(Clone, Default)]
 pub struct NodeOptions {
-    /// Workers; `None` for a node that does not compute.
-    pub worker: Option<WorkerRole>,
-    /// A router shard and its indexer.
+    /// `None` for a node without workers.
+    pub worker: Option<WorkerConfig>,
+    /// Whether to run a router shard and its indexer.
     pub router: bool,
-    /// How its shard chooses.
+    /// Routing policy.
     pub policy: PolicyConfig,
-    /// Tiers below each worker's device. Of the disk: the folder above those of the workers, and the bytes of each.
-    pub tiers: TierOptions,
-    /// What its engines have and do beside the model itself.
-    pub engine: EngineManner,
-    /// How blocks move between processes.
-    pub ways: Ways,
-    /// Who waits, and for how long, while every worker is taken.
+    /// KV offload tiers. The disk path is the parent of the workers' directories, and the disk size
+    /// is per worker.
+    pub tiers: OffloadOptions,
+    /// Engine options shared by all workers.
+    pub engine: EngineOptions,
+    /// Transport preference for KV transfers between processes.
+    pub transport: TransportPreference,
+    /// Limits for queueing requests while all workers are saturated.
     pub queue: QueueConfig,
-    /// When a model's decisions are spread over more shards than one.
-    pub spread: SpreadRule,
-    /// How its planner plans.
+    /// Thresholds for partitioning a hot model across shards.
+    pub partitioning: PartitionConfig,
+    /// Autoscaling options.
     pub planner: PlannerOptions,
-    /// The node joins others: its shard takes over from theirs when it knows what they know.
-    pub joins: bool,
+    /// Whether the node is joining an existing cluster. If so, its shard warms up before owning
+    /// slots.
+    pub expects_peers: bool,
 }
 
-/// Why the cast did not start.
+/// Why a node failed to start.
 #[derive(Debug, Error)]
 pub enum NodeError {
     /// An actor did not start.
     #[error(transparent)]
-    Actor(#[from] SuperviseError),
-    /// The routing policy cannot be composed.
+    Actor(#[from] SupervisorError),
+    /// The routing policy configuration is invalid.
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    /// The model's tokenizer cannot be sent.
-    #[error("the tokenizer bundle cannot be held for other nodes; the log says why")]
+    /// The model's tokenizer could not be published as a blob.
+    #[error("failed to publish the tokenizer bundle; see the log for details")]
     Bundle,
 }
 
-/// The cast on one node. Dropping it stops nothing; [`Node::stop`] does.
+/// The inference actors of one node. They keep running after a drop; call [`Node::stop`] to stop
+/// them.
 pub struct Node {
     mesh: Mesh,
     client: ClusterClient,
-    workers: Vec<Arc<WorkerShared>>,
-    shard: Option<Arc<ShardShared>>,
+    workers: Vec<Arc<WorkerContext>>,
+    shard: Option<Arc<ShardHandle>>,
     supervisors: Vec<SupervisorHandle>,
 }
 
@@ -129,27 +132,27 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Starts the parts asked for under the mesh's root supervisor. Returns before engines are built;
-    /// [`Node::ready`] waits for that.
+    /// Starts the configured actors under the mesh's root supervisor. Use [`Node::ready`] to wait
+    /// for the engines.
     pub async fn start(mesh: &Mesh, options: NodeOptions) -> Result<Self, NodeError> {
-        let view = View::new(mesh);
-        let knowledge = options.router.then(Arc::<Knowledge>::default);
-        let client = ClusterClient::new(view.clone(), knowledge.clone());
+        let catalog_cache = CatalogCache::new(mesh);
+        let index = options.router.then(Arc::<IndexHandle>::default);
+        let client = ClusterClient::new(catalog_cache.clone(), index.clone());
         let (workers, shard, supervisors) = (Vec::new(), None, Vec::new());
         let mut node = Self { mesh: mesh.clone(), client, workers, shard, supervisors };
-        if let Some(role) = options.worker {
-            node.start_workers(role, &options.tiers, &options.engine, options.ways).await?;
+        if let Some(worker_config) = options.worker {
+            node.start_workers(worker_config, &options.tiers, &options.engine, options.transport).await?;
         }
-        if let Some(knowledge) = knowledge {
-            let NodeOptions { policy, queue, spread, joins, planner, .. } = options;
-            let rules = ShardRules { policy, queue, spread, joins };
-            let shard = node.start_router(&view, &knowledge, rules).await?;
-            node.start_planner(&view, &shard, planner).await?;
+        if let Some(index) = index {
+            let NodeOptions { policy, queue, partitioning, expects_peers, planner, .. } = options;
+            let config = ShardConfig { policy, queue, partitioning, expects_peers };
+            let shard = node.start_router(&catalog_cache, &index, config).await?;
+            node.start_planner(&catalog_cache, &shard, planner).await?;
         }
         Ok(node)
     }
 
-    /// The cluster as a client of this node sees it.
+    /// Returns this node's inference client.
     #[must_use]
     pub fn client(&self) -> &ClusterClient {
         &self.client
@@ -157,97 +160,98 @@ impl Node {
 
     /// The workers of this node.
     #[must_use]
-    pub fn workers(&self) -> &[Arc<WorkerShared>] {
+    pub fn workers(&self) -> &[Arc<WorkerContext>] {
         &self.workers
     }
 
-    /// Resolves when every worker of this node serves and stands so in this node's directory. A node without workers
-    /// is ready at once.
+    /// Waits until the local directory lists every worker of this node as serving.
     pub async fn ready(&self) {
         let mut directory = self.mesh.watch();
         for worker in &self.workers {
             let endpoint = endpoints::worker_generate(worker.id().index);
-            let listed = |snapshot: &Arc<Snapshot>| {
-                snapshot.node(self.mesh.node()).is_some_and(|view| {
-                    let own = view.record.instances.iter().find(|instance| instance.endpoint == endpoint);
-                    own.is_some_and(|instance| instance.lifecycle >= Lifecycle::Serving)
+            let is_listed = |snapshot: &Arc<Snapshot>| {
+                snapshot.node(self.mesh.node()).is_some_and(|node| {
+                    let registered = node.record.instances.iter().find(|instance| instance.endpoint == endpoint);
+                    registered.is_some_and(|instance| instance.lifecycle >= Lifecycle::Serving)
                 })
             };
-            // The directory ends with the node, and with it the wait.
-            directory.wait_for(listed).await.ok();
+            // The channel closes only when the node shuts down.
+            directory.wait_for(is_listed).await.ok();
         }
     }
 
-    /// Why a request went where it went, by this node's shard; empty when it did not decide or forgot.
-    pub async fn explain(&self, request: RequestId) -> Vec<Receipt> {
+    /// Returns the decision records that this node's shard retains for a request.
+    pub async fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         match &self.shard {
             Some(shard) => shard.explain(request).await,
             None => Vec::new(),
         }
     }
 
-    /// Asks every request of this node's shard to go on elsewhere; how many there are.
+    /// Requests migration of every running request routed by this node's shard and returns their
+    /// number.
     #[cfg(test)]
-    pub(crate) fn ask_all_to_leave(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.ask_all_to_leave())
+    pub(crate) fn migrate_all(&self) -> usize {
+        self.shard.as_ref().map_or(0, |shard| shard.migrate_all())
     }
 
-    /// Requests that this node's workers work for.
+    /// Returns the number of requests in flight on this node's workers.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.workers.iter().map(|worker| *worker.in_flight.borrow()).sum()
     }
 
-    /// Reservations that this node's shard holds.
+    /// Returns the number of reservations held by this node's shard.
     #[must_use]
-    pub fn reservations(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.reservations())
+    pub fn num_reservations(&self) -> usize {
+        self.shard.as_ref().map_or(0, |shard| shard.num_reservations())
     }
 
-    /// Requests that wait at this node's shard for a worker with room.
+    /// Returns the number of requests queued at this node's shard.
     #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.waiting())
+    pub fn num_queued(&self) -> usize {
+        self.shard.as_ref().map_or(0, |shard| shard.num_queued())
     }
 
-    /// (worker, block) pairs in this node's prefix index.
+    /// Returns the number of (worker, block) pairs in this node's prefix index.
     #[must_use]
     pub fn indexed_blocks(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.knowledge.memberships())
+        self.shard.as_ref().map_or(0, |shard| shard.index.num_entries())
     }
 
-    /// Leading blocks of a chain that a worker holds, by this node's prefix index.
+    /// Returns how many leading blocks of `chain` are indexed for `worker`.
     #[must_use]
     pub fn hit_blocks(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.knowledge.depth(worker, chain))
+        self.shard.as_ref().map_or(0, |shard| shard.index.prefix_depth(worker, chain))
     }
 
-    /// Workers that this node's indexer hears.
+    /// Returns the number of healthy workers whose snapshot this node has indexed.
     #[must_use]
-    pub fn heard(&self) -> usize {
-        self.shard.as_ref().map_or(0, |shard| shard.knowledge.heard())
+    pub fn num_synced_workers(&self) -> usize {
+        self.shard.as_ref().map_or(0, |shard| shard.index.num_synced_workers())
     }
 
-    /// Over how many shards the decisions about a model are spread, as this node sees it.
+    /// Returns the number of partitions that a model's routing is sharded into.
     #[must_use]
-    pub fn parts_of(&self, model: &ModelId) -> u32 {
-        self.client.parts_of(model)
+    pub fn num_partitions(&self, model: &ModelId) -> u32 {
+        self.client.num_partitions(model)
     }
 
-    /// Takes nothing new and lets what runs finish. True when all of it did before `limit` was over.
-    pub async fn drain(&self, limit: Duration) -> bool {
+    /// Stops admitting requests and drains the workers. Returns whether they finished within
+    /// `timeout`.
+    pub async fn drain(&self, timeout: Duration) -> bool {
         for worker in &self.workers {
             worker.drain();
         }
         if let Some(shard) = &self.shard {
-            // Other shards take over; this one still answers who asks meanwhile.
+            // The shard keeps serving until clients switch to other shards.
             shard.drain();
         }
-        let all = futures::future::join_all(self.workers.iter().map(|worker| worker.drained()));
-        tokio::time::timeout(limit, all).await.is_ok()
+        let all_drained = futures::future::join_all(self.workers.iter().map(|worker| worker.wait_drained()));
+        tokio::time::timeout(timeout, all_drained).await.is_ok()
     }
 
-    /// Stops the cast, last started first. Streams that still run end with a typed fault.
+    /// Stops the actors in reverse start order. Open streams end with an error.
     pub async fn stop(self) {
         if let Some(shard) = &self.shard {
             shard.close();
@@ -257,32 +261,32 @@ impl Node {
         }
         for supervisor in self.supervisors.iter().rev() {
             if let Err(error) = supervisor.stop_all().await {
-                tracing::warn!(supervisor = supervisor.path(), %error, "did not stop in order");
+                tracing::warn!(supervisor = supervisor.path(), %error, "supervisor failed to stop cleanly");
             }
         }
     }
 
     async fn start_workers(
         &mut self,
-        role: WorkerRole,
-        tiers: &TierOptions,
-        manner: &EngineManner,
-        ways: Ways,
+        worker_config: WorkerConfig,
+        tiers: &OffloadOptions,
+        engine_options: &EngineOptions,
+        transport: TransportPreference,
     ) -> Result<(), NodeError> {
-        let supervisor = self.mesh.supervisor().child_supervisor("workers", Policy::default()).await?;
+        let supervisor = self.mesh.supervisor().child_supervisor("workers", RestartPolicy::default()).await?;
         self.supervisors.push(supervisor.clone());
-        let bundle = model_cards::put(&self.mesh, role.model.bundle()).ok_or(NodeError::Bundle)?;
-        let agent = AgentShared::new(&self.mesh, ways);
+        let bundle = model_cards::publish_blob(&self.mesh, worker_config.model.bundle()).ok_or(NodeError::Bundle)?;
+        let agent = TransferAgentHandle::new(&self.mesh, transport);
         let (handle, shared) = (agent.handle().clone(), agent.clone());
-        let make = move || (TransferAgent, shared.clone());
-        supervisor.add(child("transfer", "transfer-agent", Restart::Permanent, &handle, make)).await?;
-        for index in 0..role.count {
+        let factory = move || (TransferAgent, shared.clone());
+        supervisor.add(child("transfer", "transfer-agent", Restart::Permanent, &handle, factory)).await?;
+        for index in 0..worker_config.count {
             let shared =
-                WorkerShared::new(&self.mesh, index, &role, Some(bundle), &agent, tiers.clone(), manner.clone());
+                WorkerContext::new(&self.mesh, index, &worker_config, Some(bundle), &agent, tiers.clone(), engine_options.clone());
             self.workers.push(shared.clone());
             register_endpoints(&shared);
-            let make = move || (Worker, shared.clone());
-            supervisor.add(child(index.to_string(), "worker", Restart::Permanent, &Handle::new(), make)).await?;
+            let factory = move || (Worker, shared.clone());
+            supervisor.add(child(index.to_string(), "worker", Restart::Permanent, &Handle::new(), factory)).await?;
         }
         register_admin_ops(&self.mesh, &self.workers);
         Ok(())
@@ -290,46 +294,48 @@ impl Node {
 
     async fn start_router(
         &mut self,
-        view: &Arc<View>,
-        knowledge: &Arc<Knowledge>,
-        rules: ShardRules,
-    ) -> Result<Arc<ShardShared>, NodeError> {
-        // Clients can route without a shard, so requests that keep crashing a scorer must not shut the node down.
-        let supervisor = self.mesh.supervisor().child_supervisor("router", Policy::without_escalation()).await?;
+        catalog_cache: &Arc<CatalogCache>,
+        index: &Arc<IndexHandle>,
+        config: ShardConfig,
+    ) -> Result<Arc<ShardHandle>, NodeError> {
+        // Clients can route without a shard, so requests that keep crashing a scorer must not shut
+        // the node down.
+        let supervisor = self.mesh.supervisor().child_supervisor("router", RestartPolicy::without_escalation()).await?;
         self.supervisors.push(supervisor.clone());
-        let args = IndexerArgs { view: view.clone(), knowledge: knowledge.clone() };
-        let make = move || (Indexer, args.clone());
-        supervisor.add(child("indexer", "indexer", Restart::Permanent, &Handle::new(), make)).await?;
-        let shared = ShardShared::new(view, knowledge, rules)?;
-        serve_receipts(&self.mesh, &shared);
-        serve_newest(&self.mesh, &shared);
+        let args = IndexerArgs { catalog_cache: catalog_cache.clone(), index: index.clone() };
+        let factory = move || (Indexer, args.clone());
+        supervisor.add(child("indexer", "indexer", Restart::Permanent, &Handle::new(), factory)).await?;
+        let shared = ShardHandle::new(catalog_cache, index, config)?;
+        serve_explain(&self.mesh, &shared);
+        serve_recent_decisions(&self.mesh, &shared);
         self.shard = Some(shared.clone());
         let handle = shared.handle().clone();
-        let own = shared.clone();
-        let make = move || (RouterShard, own.clone());
-        supervisor.add(child("shard", "router-shard", Restart::Permanent, &handle, make)).await?;
+        let shard = shared.clone();
+        let factory = move || (RouterShard, shard.clone());
+        supervisor.add(child("shard", "router-shard", Restart::Permanent, &handle, factory)).await?;
         let handle = Handle::new();
         actor::serve(&self.mesh, &handle);
-        supervisor.add(child("budgets", "budget-owner", Restart::Permanent, &handle, || (BudgetOwner, ()))).await?;
+        supervisor.add(child("budgets", "budget-owner", Restart::Permanent, &handle, || (QuotaActor, ()))).await?;
         Ok(shared)
     }
 
     async fn start_planner(
         &mut self,
-        view: &Arc<View>,
-        shard: &Arc<ShardShared>,
+        catalog_cache: &Arc<CatalogCache>,
+        shard: &Arc<ShardHandle>,
         options: PlannerOptions,
     ) -> Result<(), NodeError> {
-        // Also without a planner of its own it tells those of others what its router sees.
-        let shared = PlannerShared::new(view, shard, options);
-        if !shared.is_on() {
+        // Created even if planning is disabled, because it serves this router's traffic counters to
+        // other planners.
+        let shared = PlannerShared::new(catalog_cache, shard, options);
+        if !shared.is_enabled() {
             return Ok(());
         }
-        let supervisor = self.mesh.supervisor().child_supervisor("planner", Policy::default()).await?;
+        let supervisor = self.mesh.supervisor().child_supervisor("planner", RestartPolicy::default()).await?;
         self.supervisors.push(supervisor.clone());
         let handle = shared.handle().clone();
-        let make = move || (Planner, shared.clone());
-        supervisor.add(child("lead", "planner", Restart::Permanent, &handle, make)).await?;
+        let factory = move || (Planner, shared.clone());
+        supervisor.add(child("lead", "planner", Restart::Permanent, &handle, factory)).await?;
         Ok(())
     }
 }
@@ -338,34 +344,34 @@ impl Node {
 
 
 
-/// Answers why requests went where they went, also to other nodes.
-fn serve_receipts(mesh: &Mesh, shard: &Arc<ShardShared>) {
+/// Registers the control operation that returns a request's decision records.
+fn serve_explain(mesh: &Mesh, shard: &Arc<ShardHandle>) {
     let shard = shard.clone();
-    let answer = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
+    let handler = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
         let shard = shard.clone();
         Box::pin(async move {
             let text = std::str::from_utf8(&body).ok();
             let request = text.and_then(|text| text.parse().ok());
-            let invalid = || Fault::new(FaultKind::Invalid, "the body must be a request id: 32 hex digits");
-            let receipts = shard.explain(request.ok_or_else(invalid)?).await;
-            let bytes = rmp_serde::to_vec(&receipts);
-            bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+            let invalid = || RpcError::new(RpcErrorKind::Invalid, "the body must be a request id: 32 hex digits");
+            let records = shard.explain(request.ok_or_else(invalid)?).await;
+            let bytes = rmp_serde::to_vec(&records);
+            bytes.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
         })
     };
-    mesh.serve_op(endpoints::OP_RECEIPTS, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_EXPLAIN, Arc::new(handler));
 }
 
-/// Tells the newest decisions, also to other nodes.
-fn serve_newest(mesh: &Mesh, shard: &Arc<ShardShared>) {
+/// Registers the control operation that returns the most recent decision records.
+fn serve_recent_decisions(mesh: &Mesh, shard: &Arc<ShardHandle>) {
     let shard = shard.clone();
-    let answer = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
+    let handler = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
         let shard = shard.clone();
         Box::pin(async move {
             let count: Result<u32, _> = rmp_serde::from_slice(&body);
-            let count = count.map_err(|error| Fault::new(FaultKind::Invalid, error.to_string()))?;
-            let bytes = rmp_serde::to_vec(&shard.newest(usize::try_from(count).unwrap_or(usize::MAX)).await);
-            bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+            let count = count.map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))?;
+            let bytes = rmp_serde::to_vec(&shard.recent_decisions(usize::try_from(count).unwrap_or(usize::MAX)).await);
+            bytes.map(Bytes::from).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
         })
     };
-    mesh.serve_op(endpoints::OP_NEWEST, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_RECENT_DECISIONS, Arc::new(handler));
 }

@@ -5,22 +5,22 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::WorkerId;
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_sdk::Endpoint;
-use starling_engine::simulated::faults::Fault as EngineFault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_engine::simulated::faults::InjectedFault as EngineFault;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_sdk::CallError;
-use starling_sdk::DirectoryFault;
+use starling_sdk::DirectoryError;
 
 /// An endpoint of a worker node. Its requests are `(worker index, argument)`.
 pub type WorkerCommand<Arg, Resp> = Endpoint<(u16, Arg), Resp>;
 
 /// Changes a worker's role. Responds with the previous role.
 #[must_use]
-pub fn set_role(mesh: &Mesh) -> WorkerCommand<Role, Role> {
+pub fn set_role(mesh: &Mesh) -> WorkerCommand<WorkerRole, WorkerRole> {
     Endpoint::new(mesh, endpoints::worker_command("set_role"))
 }
 
@@ -37,14 +37,14 @@ pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<EngineFault, EngineFault> {
 }
 
 /// Sends `command` to `worker` once and waits up to `timeout` for the response.
-pub async fn send<Arg, Resp>(command: WorkerCommand<Arg, Resp>, worker: &WorkerId, argument: Arg, timeout: Duration) -> Result<Resp, Fault>
+pub async fn send<Arg, Resp>(command: WorkerCommand<Arg, Resp>, worker: &WorkerId, argument: Arg, timeout: Duration) -> Result<Resp, RpcError>
 where
     Arg: Serialize,
     Resp: DeserializeOwned + Send + 'static,
 {
     let client = command.client().on_node(&worker.node).deadline(timeout);
     client.unary(&(worker.index, argument)).await.map_err(|error| match error {
-        CallError::Directory(DirectoryFault::Down(node)) => Fault::new(FaultKind::NotFound, format!("node {node} is not a member")),
+        CallError::Directory(DirectoryError::Down(node)) => RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member")),
         error => error.into(),
     })
 }

@@ -3,31 +3,31 @@
 use std::sync::Arc;
 
 use starling_engine::LoadedModel;
-use starling_engine::simulated::faults::Fault as EngineFault;
+use starling_engine::simulated::faults::InjectedFault as EngineFault;
 use starling_engine::stall::StallConfig;
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 
-/// What a worker node computes with.
+/// Configuration of a node's workers.
 #[derive(Clone)]
-pub struct WorkerRole {
+pub struct WorkerConfig {
     /// The loaded model; every worker builds its own engine from it.
     pub model: Arc<dyn LoadedModel>,
-    /// `embedded` or `simulated`: a label in tables.
+    /// Engine name, such as `embedded` or `simulated`.
     pub engine: String,
-    /// How many workers, at least 1.
+    /// Number of workers, at least 1.
     pub count: u16,
-    /// What they are for, until told otherwise.
-    pub duty: Role,
+    /// Initial role of each worker.
+    pub role: WorkerRole,
 }
 
-/// What the engines of a node have and do beside the model itself.
+/// Model-independent options for a node's engines.
 #[derive(Debug, Clone, Default)]
-pub struct EngineManner {
-    /// They tell nothing of their blocks; routers guess them from what they gave where.
-    pub kv_silent: bool,
-    /// What is wrong with simulated ones from the beginning.
+pub struct EngineOptions {
+    /// Disables KV events, so routers approximate cache contents from their routing decisions.
+    pub kv_events_disabled: bool,
+    /// Fault injected into simulated engines at startup.
     pub fault: EngineFault,
-    /// LoRA adapters that they have.
+    /// Names of the available LoRA adapters.
     pub adapters: Vec<String>,
     /// Stall detection thresholds.
     pub stall: StallConfig,

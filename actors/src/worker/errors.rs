@@ -1,44 +1,44 @@
 //! Maps admission failures to stream errors.
 
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_engine::SubmitError;
-use starling_protocol::generate::GUIDE;
+use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
 
-use super::context::WorkerShared;
+use super::context::WorkerContext;
 
-/// When a refused client may try again.
+/// Retry delay suggested to clients on overload.
 const RETRY_AFTER_MS: u64 = 1_000;
 
-pub(super) fn refusal(error: &SubmitError) -> Fault {
+pub(super) fn admission_error(error: &SubmitError) -> RpcError {
     match error {
-        SubmitError::Full { .. } => overloaded(&error.to_string()),
-        SubmitError::Empty | SubmitError::TooLong { .. } | SubmitError::PoolTooSmall { .. } => {
+        SubmitError::QueueFull { .. } => overloaded(&error.to_string()),
+        SubmitError::EmptyPrompt | SubmitError::TooLong { .. } | SubmitError::PoolTooSmall { .. } => {
             invalid(error.to_string(), "prompt")
         }
         SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
-        SubmitError::Guide(_) => invalid(error.to_string(), GUIDE),
+        SubmitError::StructuredOutput(_) => invalid(error.to_string(), STRUCTURED_OUTPUT_PARAM),
         SubmitError::Unsupported { param, .. } => invalid(error.to_string(), param),
-        SubmitError::Away(_) => Fault::new(FaultKind::Unavailable, error.to_string()),
+        SubmitError::Unavailable(_) => RpcError::new(RpcErrorKind::Unavailable, error.to_string()),
     }
 }
 
-pub(super) fn invalid(message: String, param: &str) -> Fault {
-    Fault { param: Some(param.to_owned()), ..Fault::new(FaultKind::Invalid, message) }
+pub(super) fn invalid(message: String, param: &str) -> RpcError {
+    RpcError { param: Some(param.to_owned()), ..RpcError::new(RpcErrorKind::Invalid, message) }
 }
 
-pub(super) fn overloaded(message: &str) -> Fault {
-    Fault::new(FaultKind::Overloaded, message).retry_after_ms(RETRY_AFTER_MS)
+pub(super) fn overloaded(message: &str) -> RpcError {
+    RpcError::new(RpcErrorKind::Overloaded, message).retry_after_ms(RETRY_AFTER_MS)
 }
 
-pub(super) fn draining(shared: &WorkerShared) -> Fault {
-    Fault::new(FaultKind::Draining, format!("worker {} takes nothing new", shared.id))
+pub(super) fn draining(shared: &WorkerContext) -> RpcError {
+    RpcError::new(RpcErrorKind::Draining, format!("worker {} is draining", shared.id))
 }
 
-pub(super) fn restarting() -> Fault {
-    Fault::new(FaultKind::Unavailable, "the worker is starting")
+pub(super) fn restarting() -> RpcError {
+    RpcError::new(RpcErrorKind::Unavailable, "the worker is starting")
 }
 
-pub(super) fn busy(reason: String) -> Fault {
-    Fault::new(FaultKind::Unavailable, reason)
+pub(super) fn unavailable(reason: String) -> RpcError {
+    RpcError::new(RpcErrorKind::Unavailable, reason)
 }

@@ -1,10 +1,9 @@
-//! Numbers a worker's KV events and hands them to every subscriber.
+//! Assigns sequence numbers to a worker's KV events and fans them out without blocking the engine
+//! thread.
 //!
-//! Called by the engine thread between steps; never waits. A subscriber's queue is bounded; one that falls behind
-//! it is cut off, so that it must subscribe again: nothing is left out silently. It goes on where it was while what it missed is
-//! still kept, else with a new inventory. Now and then it tells
-//! digests of what the engine really holds, and on request what is in the buckets that differ.
-//! Bounds: [`KEPT_BYTES`] of batches kept, [`QUEUE_FRAMES`] frames a subscriber beyond its inventory, [`SUBSCRIBERS_MAX`] subscribers.
+//! A subscriber whose queue overflows is disconnected, so events are never dropped silently. On
+//! resubscribing it resumes from the replay buffer or receives a new snapshot. For anti-entropy,
+//! the publisher sends periodic cache digests and, on request, the contents of mismatched buckets.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,31 +19,31 @@ use starling_kv::hash::BucketDigests;
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
 use starling_protocol::worker_events::BUCKET_PART_BLOCKS;
-use starling_protocol::worker_events::BucketAsk;
+use starling_protocol::worker_events::ResyncRequest;
 use starling_protocol::worker_events::BucketPart;
 use starling_protocol::worker_events::CacheDigests;
-use starling_protocol::worker_events::INVENTORY_PART_BLOCKS;
-use starling_protocol::worker_events::InventoryPart;
-use starling_protocol::worker_events::Subscribe;
-use starling_protocol::worker_events::WorkerNews;
+use starling_protocol::worker_events::SNAPSHOT_PART_BLOCKS;
+use starling_protocol::worker_events::SnapshotPart;
+use starling_protocol::worker_events::SubscribeRequest;
+use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::mpsc;
 
 use crate::engine_handle::command::SubscriberId;
 
-/// Frames that wait for a subscriber; one a step, so some seconds of a busy engine.
-pub(crate) const QUEUE_FRAMES: usize = 1_024;
+/// Queue capacity beyond the initial snapshot. At one frame per step, this covers several seconds.
+pub(crate) const MAX_QUEUED_FRAMES: usize = 1_024;
 
-/// Subscribers of one worker: an indexer per router node.
-pub(crate) const SUBSCRIBERS_MAX: usize = 256;
+/// Each router node subscribes once.
+pub(crate) const MAX_SUBSCRIBERS: usize = 256;
 
-/// How often what an engine holds is told in digests, while it works; the more it holds, the more seldom.
-pub(crate) const DIGEST_EVERY: Duration = Duration::from_secs(5);
+/// Base interval between digests while the engine is active.
+pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// As many blocks more make the pause between digests longer by [`DIGEST_EVERY`]: reading them takes the engine's time.
-const DIGEST_BLOCKS: usize = 65_536;
+/// Digests are computed on the engine thread, so each multiple of this cache size adds one
+/// [`DIGEST_INTERVAL`].
+const BLOCKS_PER_DIGEST_INTERVAL: usize = 65_536;
 
-/// Bytes of the last batches that are kept for subscribers whose stream broke.
-pub(crate) const KEPT_BYTES: usize = 1 << 20;
+pub(crate) const MAX_REPLAY_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 struct Subscriber {
@@ -53,218 +52,215 @@ struct Subscriber {
     digests: bool,
 }
 
-/// The numbering and the subscribers of one engine.
 #[derive(Debug)]
-pub(crate) struct Publisher {
+pub(crate) struct KvEventPublisher {
     worker: WorkerId,
     incarnation: Incarnation,
-    /// Its blocks are not told at all; routers guess them.
-    silent: bool,
-    next: u64,
+    /// If set, subscribers receive only an empty snapshot.
+    disabled: bool,
+    next_seq: u64,
     subscribers: Vec<Subscriber>,
-    ids: u64,
-    /// The engine has worked since digests were told.
-    stirred: bool,
-    told: Option<Instant>,
-    /// How long after that they are told again.
-    pause: Duration,
-    /// Which life of the engine it is.
+    last_subscriber_id: u64,
+    /// Whether the cache may have changed since the last digest.
+    dirty: bool,
+    last_digest_at: Option<Instant>,
+    digest_interval: Duration,
     epoch: u64,
-    /// The last batches with the numbers of their first events, oldest first and without a gap.
-    kept: VecDeque<(u64, Bytes)>,
-    kept_bytes: usize,
+    /// Contiguous recent batches with their first sequence numbers, oldest first.
+    replay_buffer: VecDeque<(u64, Bytes)>,
+    replay_bytes: usize,
 }
 
-impl Publisher {
-    pub(crate) fn new(worker: WorkerId, incarnation: Incarnation, epoch: u64, silent: bool) -> Self {
-        let (subscribers, next, ids, stirred, told) = (Vec::new(), 0, 0, false, None);
-        let (kept, kept_bytes, pause) = (VecDeque::new(), 0, DIGEST_EVERY);
-        Self { worker, incarnation, silent, next, subscribers, ids, stirred, told, pause, epoch, kept, kept_bytes }
+impl KvEventPublisher {
+    pub(crate) fn new(worker: WorkerId, incarnation: Incarnation, epoch: u64, disabled: bool) -> Self {
+        let (subscribers, next_seq, last_subscriber_id, dirty, last_digest_at) = (Vec::new(), 0, 0, false, None);
+        let (replay_buffer, replay_bytes, digest_interval) = (VecDeque::new(), 0, DIGEST_INTERVAL);
+        Self { worker, incarnation, disabled, next_seq, subscribers, last_subscriber_id, dirty, last_digest_at, digest_interval, epoch, replay_buffer, replay_bytes }
     }
 
-    /// A queue that goes on where a subscriber's stream broke. `None` when what it missed is not here any more, or was of
-    /// another life of the engine: then it needs an inventory.
-    pub(crate) fn resume(&mut self, wants: Subscribe) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
-        let from = wants.from.filter(|from| from.epoch == self.epoch && from.seq <= self.next && !self.silent)?;
+    /// Resumes a subscription from the replay buffer. Returns `None` if the missed events were
+    /// evicted or belong to another epoch.
+    pub(crate) fn resume(&mut self, options: SubscribeRequest) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
+        let from = options.resume_from.filter(|from| from.epoch == self.epoch && from.seq <= self.next_seq && !self.disabled)?;
         self.subscribers.retain(|subscriber| !subscriber.queue.is_closed());
-        let oldest = self.kept.front().map_or(self.next, |(seq, _)| *seq);
-        if from.seq < oldest || self.subscribers.len() >= SUBSCRIBERS_MAX {
+        let oldest = self.replay_buffer.front().map_or(self.next_seq, |(seq, _)| *seq);
+        if from.seq < oldest || self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
-        // The batch in which it stopped comes again as a whole; the reader passes over what it knows.
-        let first = self.kept.partition_point(|(seq, _)| *seq <= from.seq).saturating_sub(1);
-        let missed = self.kept.range(first..).map(|(_, frame)| frame.clone());
-        let (sender, queue) = mpsc::channel(missed.len() + QUEUE_FRAMES);
+        // Replay starts at a batch boundary; the subscriber skips duplicates.
+        let first = self.replay_buffer.partition_point(|(seq, _)| *seq <= from.seq).saturating_sub(1);
+        let missed = self.replay_buffer.range(first..).map(|(_, frame)| frame.clone());
+        let (sender, queue) = mpsc::channel(missed.len() + MAX_QUEUED_FRAMES);
         for frame in missed {
             sender.try_send(frame).ok()?;
         }
-        Some((self.enter(sender, wants), queue))
+        Some((self.add_subscriber(sender, options), queue))
     }
 
-    fn enter(&mut self, queue: mpsc::Sender<Bytes>, wants: Subscribe) -> SubscriberId {
-        self.ids += 1;
-        let id = SubscriberId(self.ids);
-        self.subscribers.push(Subscriber { id, queue, digests: wants.digests && !self.silent });
+    fn add_subscriber(&mut self, queue: mpsc::Sender<Bytes>, options: SubscribeRequest) -> SubscriberId {
+        self.last_subscriber_id += 1;
+        let id = SubscriberId(self.last_subscriber_id);
+        self.subscribers.push(Subscriber { id, queue, digests: options.digests && !self.disabled });
         id
     }
 
-    /// A queue that begins with `inventory` and what lies `below`, then carries every batch. `None` when there are too many
-    /// already.
+    /// Starts a subscription with a snapshot of all tiers. Returns `None` at the subscriber limit.
     pub(crate) fn subscribe(
         &mut self,
         inventory: &[(Option<BlockHash>, BlockHash)],
-        below: &[TierInventory],
-        wants: Subscribe,
+        offloaded: &[TierInventory],
+        options: SubscribeRequest,
     ) -> Option<(SubscriberId, mpsc::Receiver<Bytes>)> {
         self.subscribers.retain(|subscriber| !subscriber.queue.is_closed());
-        if self.subscribers.len() >= SUBSCRIBERS_MAX {
+        if self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
-        let (inventory, below) = if self.silent { Default::default() } else { (inventory, below) };
-        let device = inventory.chunks(INVENTORY_PART_BLOCKS).map(|blocks| (Tier::Device, blocks));
+        let (inventory, offloaded) = if self.disabled { Default::default() } else { (inventory, offloaded) };
+        let device = inventory.chunks(SNAPSHOT_PART_BLOCKS).map(|blocks| (Tier::Device, blocks));
         let mut parts: Vec<_> = device.collect();
-        for (tier, blocks) in below {
-            parts.extend(blocks.chunks(INVENTORY_PART_BLOCKS).map(|blocks| (*tier, blocks)));
+        for (tier, blocks) in offloaded {
+            parts.extend(blocks.chunks(SNAPSHOT_PART_BLOCKS).map(|blocks| (*tier, blocks)));
         }
         if parts.is_empty() {
             parts.push((Tier::Device, &[]));
         }
-        let (sender, queue) = mpsc::channel(parts.len() + QUEUE_FRAMES);
+        let (sender, queue) = mpsc::channel(parts.len() + MAX_QUEUED_FRAMES);
         let last = parts.len() - 1;
-        for (number, (tier, blocks)) in parts.into_iter().enumerate() {
-            let news = WorkerNews::Inventory(InventoryPart {
+        for (index, (tier, blocks)) in parts.into_iter().enumerate() {
+            let event = WorkerEvent::Snapshot(SnapshotPart {
                 worker: self.worker.clone(),
                 incarnation: self.incarnation,
-                seq: self.next,
-                more: number < last,
+                seq: self.next_seq,
+                has_more: index < last,
                 blocks: blocks.to_vec(),
                 tier,
                 epoch: self.epoch,
             });
-            sender.try_send(encode(&news)?).ok()?;
+            sender.try_send(encode(&event)?).ok()?;
         }
-        Some((self.enter(sender, wants), queue))
+        Some((self.add_subscriber(sender, options), queue))
     }
 
-    /// Hands one step's events to every subscriber and cuts off those that have no room.
+    /// Sends one step's events to all subscribers, disconnecting those whose queue is full.
     pub(crate) fn publish(&mut self, events: Vec<KvEvent>) {
-        if events.is_empty() || self.silent {
+        if events.is_empty() || self.disabled {
             return;
         }
-        self.stirred = true;
-        let seq = self.next;
-        self.next += events.len() as u64;
-        if self.ids == 0 {
-            // Whoever comes first takes an inventory.
+        self.dirty = true;
+        let seq = self.next_seq;
+        self.next_seq += events.len() as u64;
+        if self.last_subscriber_id == 0 {
+            // The first subscriber starts from a snapshot, so nothing needs buffering yet.
             return;
         }
         let batch = EventBatch { worker: self.worker.clone(), incarnation: self.incarnation, seq, events };
-        let Some(frame) = encode(&WorkerNews::Events(batch)) else {
-            self.kept.clear();
+        let Some(frame) = encode(&WorkerEvent::Events(batch)) else {
+            self.replay_buffer.clear();
             self.subscribers.clear();
             return;
         };
-        self.keep(seq, frame.clone());
+        self.buffer_for_replay(seq, frame.clone());
         self.subscribers.retain(|subscriber| subscriber.queue.try_send(frame.clone()).is_ok());
     }
 
-    /// Keeps a batch for those whose stream breaks, and drops the oldest ones.
-    fn keep(&mut self, seq: u64, frame: Bytes) {
-        self.kept_bytes += frame.len();
-        self.kept.push_back((seq, frame));
-        while self.kept_bytes > KEPT_BYTES
-            && let Some((_, oldest)) = self.kept.pop_front()
+    fn buffer_for_replay(&mut self, seq: u64, frame: Bytes) {
+        self.replay_bytes += frame.len();
+        self.replay_buffer.push_back((seq, frame));
+        while self.replay_bytes > MAX_REPLAY_BYTES
+            && let Some((_, oldest)) = self.replay_buffer.pop_front()
         {
-            self.kept_bytes -= oldest.len();
+            self.replay_bytes -= oldest.len();
         }
     }
 
-    /// The engine did something: what it holds may be another set than it said.
-    pub(crate) fn stir(&mut self) {
-        self.stirred = true;
+    /// Records engine activity, which may have changed the cache without an event.
+    pub(crate) fn mark_dirty(&mut self) {
+        self.dirty = true;
     }
 
-    /// When digests should be told; `None` while nobody wants them or nothing happened.
-    pub(crate) fn digests_due(&self, now: Instant) -> Option<Duration> {
-        let wanted = self.stirred && self.subscribers.iter().any(|subscriber| subscriber.digests);
-        let passed = self.told.map_or(Duration::MAX, |told| now.saturating_duration_since(told));
-        wanted.then(|| self.pause.saturating_sub(passed))
+    /// Returns `None` if no subscriber requested digests or the engine has been idle since the last
+    /// ones.
+    pub(crate) fn time_until_digests(&self, now: Instant) -> Option<Duration> {
+        let needed = self.dirty && self.subscribers.iter().any(|subscriber| subscriber.digests);
+        let elapsed = self.last_digest_at.map_or(Duration::MAX, |sent_at| now.saturating_duration_since(sent_at));
+        needed.then(|| self.digest_interval.saturating_sub(elapsed))
     }
 
-    /// Tells what each cache holds, by the engine's own book and with all its events published.
-    pub(crate) fn tell_digests(
+    /// Publishes a digest of each tier. Pending events must be published first.
+    pub(crate) fn publish_digests(
         &mut self,
         device: &[(Option<BlockHash>, BlockHash)],
-        below: &[TierInventory],
+        offloaded: &[TierInventory],
         now: Instant,
     ) {
-        (self.stirred, self.told) = (false, Some(now));
-        let blocks = device.len() + below.iter().map(|(_, blocks)| blocks.len()).sum::<usize>();
-        self.pause = DIGEST_EVERY * u32::try_from(1 + blocks / DIGEST_BLOCKS).unwrap_or(u32::MAX);
-        for (tier, blocks) in caches(device, below) {
+        (self.dirty, self.last_digest_at) = (false, Some(now));
+        let blocks = device.len() + offloaded.iter().map(|(_, blocks)| blocks.len()).sum::<usize>();
+        self.digest_interval = DIGEST_INTERVAL * u32::try_from(1 + blocks / BLOCKS_PER_DIGEST_INTERVAL).unwrap_or(u32::MAX);
+        for (tier, blocks) in blocks_by_tier(device, offloaded) {
             let mut digests = BucketDigests::default();
             blocks.iter().for_each(|(_, hash)| digests.toggle(*hash));
-            let (worker, incarnation, seq) = (self.worker.clone(), self.incarnation, self.next);
-            let digests = digests.parts().to_vec();
-            let told = CacheDigests { worker, incarnation, seq, tier, digests };
-            self.tell(&WorkerNews::Digests(told), |subscriber| subscriber.digests);
+            let (worker, incarnation, seq) = (self.worker.clone(), self.incarnation, self.next_seq);
+            let digests = digests.buckets().to_vec();
+            let message = CacheDigests { worker, incarnation, seq, tier, digests };
+            self.send_to(&WorkerEvent::Digests(message), |subscriber| subscriber.digests);
         }
     }
 
-    /// Tells one subscriber what is in some buckets of a cache, by the engine's own book and with all its events published.
-    pub(crate) fn tell_buckets(
+    /// Sends one subscriber the hashes in the requested buckets. Pending events must be published
+    /// first.
+    pub(crate) fn send_buckets(
         &mut self,
-        to: SubscriberId,
-        ask: BucketAsk,
+        subscriber_id: SubscriberId,
+        request: ResyncRequest,
         device: &[(Option<BlockHash>, BlockHash)],
-        below: &[TierInventory],
+        offloaded: &[TierInventory],
     ) {
-        let Some((tier, blocks)) = caches(device, below).find(|(tier, _)| *tier == ask.tier) else { return };
-        for bucket in (0..BucketDigests::BUCKETS).filter(|bucket| ask.buckets >> bucket & 1 == 1) {
-            let inside = blocks.iter().map(|(_, hash)| *hash).filter(|hash| BucketDigests::bucket(*hash) == bucket);
-            let inside: Vec<BlockHash> = inside.collect();
-            let mut parts: Vec<&[BlockHash]> = inside.chunks(BUCKET_PART_BLOCKS).collect();
+        let Some((tier, blocks)) = blocks_by_tier(device, offloaded).find(|(tier, _)| *tier == request.tier) else { return };
+        for bucket in (0..BucketDigests::BUCKETS).filter(|bucket| request.buckets >> bucket & 1 == 1) {
+            let hashes = blocks.iter().map(|(_, hash)| *hash).filter(|hash| BucketDigests::bucket(*hash) == bucket);
+            let hashes: Vec<BlockHash> = hashes.collect();
+            let mut parts: Vec<&[BlockHash]> = hashes.chunks(BUCKET_PART_BLOCKS).collect();
             if parts.is_empty() {
                 parts.push(&[]);
             }
             let last = parts.len() - 1;
-            for (number, part) in parts.into_iter().enumerate() {
-                let (worker, incarnation, seq) = (self.worker.clone(), self.incarnation, self.next);
-                let (bucket, more, blocks) = (bucket as u8, number < last, part.to_vec());
-                let told = BucketPart { worker, incarnation, seq, tier, bucket, more, blocks };
-                self.tell(&WorkerNews::Bucket(told), |subscriber| subscriber.id == to);
+            for (index, part) in parts.into_iter().enumerate() {
+                let (worker, incarnation, seq) = (self.worker.clone(), self.incarnation, self.next_seq);
+                let (bucket, has_more, blocks) = (bucket as u8, index < last, part.to_vec());
+                let message = BucketPart { worker, incarnation, seq, tier, bucket, has_more, blocks };
+                self.send_to(&WorkerEvent::Bucket(message), |subscriber| subscriber.id == subscriber_id);
             }
         }
     }
 
-    /// To some subscribers; those of them that have no room are cut off.
-    fn tell(&mut self, news: &WorkerNews, to: impl Fn(&Subscriber) -> bool) {
-        match encode(news) {
+    /// Sends `event` to matching subscribers, disconnecting those whose queue is full.
+    fn send_to(&mut self, event: &WorkerEvent, filter: impl Fn(&Subscriber) -> bool) {
+        match encode(event) {
             Some(frame) => self
                 .subscribers
-                .retain(|subscriber| !to(subscriber) || subscriber.queue.try_send(frame.clone()).is_ok()),
+                .retain(|subscriber| !filter(subscriber) || subscriber.queue.try_send(frame.clone()).is_ok()),
             None => self.subscribers.clear(),
         }
     }
 }
 
-/// Every cache with what it holds: a tier that is not there holds nothing.
-fn caches<'a>(
+/// Yields the blocks of every tier. Unconfigured tiers are empty.
+fn blocks_by_tier<'a>(
     device: &'a [(Option<BlockHash>, BlockHash)],
-    below: &'a [TierInventory],
+    offloaded: &'a [TierInventory],
 ) -> impl Iterator<Item = (Tier, &'a [(Option<BlockHash>, BlockHash)])> {
     Tier::ALL.into_iter().map(move |tier| match tier {
         Tier::Device => (tier, device),
-        lower => (lower, below.iter().find(|(known, _)| *known == lower).map_or(&[][..], |(_, blocks)| blocks)),
+        offload_tier => (offload_tier, offloaded.iter().find(|(candidate, _)| *candidate == offload_tier).map_or(&[][..], |(_, blocks)| blocks)),
     })
 }
 
-/// The bytes of a frame; `None` when it cannot be written, which is a fault of ours and logged.
-pub(crate) fn encode(news: &WorkerNews) -> Option<Bytes> {
-    match rmp_serde::to_vec(news) {
+/// Encodes an event. A failure indicates a bug and is logged.
+pub(crate) fn encode(event: &WorkerEvent) -> Option<Bytes> {
+    match rmp_serde::to_vec(event) {
         Ok(bytes) => Some(bytes.into()),
         Err(error) => {
-            tracing::error!(%error, "an event could not be encoded");
+            tracing::error!(%error, "failed to encode worker event");
             None
         }
     }
@@ -275,160 +271,160 @@ mod tests {
     use starling_ids::NodeId;
 
     use super::*;
-    use starling_protocol::worker_events::ReadUpTo;
+    use starling_protocol::worker_events::EventPosition;
 
-    const PLAIN: Subscribe = Subscribe { digests: false, from: None };
+    const EVENTS_ONLY: SubscribeRequest = SubscribeRequest { digests: false, resume_from: None };
 
-    fn publisher() -> Publisher {
-        Publisher::new(WorkerId { node: NodeId::new("n").expect("name"), index: 0 }, Incarnation(1), 3, false)
+    fn publisher() -> KvEventPublisher {
+        KvEventPublisher::new(WorkerId { node: NodeId::new("n").expect("name"), index: 0 }, Incarnation(1), 3, false)
     }
 
     fn stored(hash: u128) -> Vec<KvEvent> {
         vec![KvEvent::Stored { parent: None, blocks: vec![BlockHash(hash)] }]
     }
 
-    fn read(queue: &mut mpsc::Receiver<Bytes>) -> Option<WorkerNews> {
+    fn read(queue: &mut mpsc::Receiver<Bytes>) -> Option<WorkerEvent> {
         queue.try_recv().ok().map(|bytes| rmp_serde::from_slice(&bytes).expect("decodes"))
     }
 
     #[test]
-    fn an_inventory_comes_first_and_says_what_follows_it() {
+    fn snapshot_precedes_events_and_carries_next_seq() {
         let mut publisher = publisher();
         publisher.publish(stored(1));
-        let blocks: Vec<_> = (0..INVENTORY_PART_BLOCKS as u128 + 1).map(|at| (None, BlockHash(at))).collect();
-        let mut queue = publisher.subscribe(&blocks, &[], PLAIN).expect("room").1;
+        let blocks: Vec<_> = (0..SNAPSHOT_PART_BLOCKS as u128 + 1).map(|index| (None, BlockHash(index))).collect();
+        let mut queue = publisher.subscribe(&blocks, &[], EVENTS_ONLY).expect("subscribed").1;
         publisher.publish(stored(2));
-        let Some(WorkerNews::Inventory(first)) = read(&mut queue) else { panic!("inventory") };
-        assert!(first.more && first.seq == 1 && first.blocks.len() == INVENTORY_PART_BLOCKS);
-        let Some(WorkerNews::Inventory(second)) = read(&mut queue) else { panic!("inventory") };
-        assert!(!second.more && second.blocks.len() == 1);
-        let Some(WorkerNews::Events(batch)) = read(&mut queue) else { panic!("events") };
+        let Some(WorkerEvent::Snapshot(first)) = read(&mut queue) else { panic!("inventory") };
+        assert!(first.has_more && first.seq == 1 && first.blocks.len() == SNAPSHOT_PART_BLOCKS);
+        let Some(WorkerEvent::Snapshot(second)) = read(&mut queue) else { panic!("inventory") };
+        assert!(!second.has_more && second.blocks.len() == 1);
+        let Some(WorkerEvent::Events(batch)) = read(&mut queue) else { panic!("events") };
         assert_eq!((batch.seq, batch.events), (1, stored(2)));
     }
 
     #[test]
-    fn an_empty_inventory_is_still_sent() {
-        let mut queue = publisher().subscribe(&[], &[], PLAIN).expect("room").1;
-        assert!(matches!(read(&mut queue), Some(WorkerNews::Inventory(part)) if !part.more && part.blocks.is_empty()));
+    fn empty_snapshot_is_sent() {
+        let mut queue = publisher().subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
+        assert!(matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if !part.has_more && part.blocks.is_empty()));
     }
 
     #[test]
-    fn act_04_a_subscriber_that_lags_is_cut_off_and_the_others_go_on() {
+    fn lagging_subscriber_is_disconnected_without_affecting_others() {
         let mut publisher = publisher();
-        let mut slow = publisher.subscribe(&[], &[], PLAIN).expect("room").1;
-        let mut seen = 0;
-        let mut fast = publisher.subscribe(&[], &[], PLAIN).expect("room").1;
-        for at in 0..QUEUE_FRAMES as u128 + 10 {
-            publisher.publish(stored(at));
+        let mut slow = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
+        let mut fast_count = 0;
+        let mut fast = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
+        for index in 0..MAX_QUEUED_FRAMES as u128 + 10 {
+            publisher.publish(stored(index));
             while read(&mut fast).is_some() {
-                seen += 1;
+                fast_count += 1;
             }
         }
-        assert_eq!(seen, QUEUE_FRAMES + 11);
-        let mut got = 0;
+        assert_eq!(fast_count, MAX_QUEUED_FRAMES + 11);
+        let mut slow_count = 0;
         while read(&mut slow).is_some() {
-            got += 1;
+            slow_count += 1;
         }
-        assert_eq!(got, QUEUE_FRAMES + 1, "all up to the cut, in order");
+        assert_eq!(slow_count, MAX_QUEUED_FRAMES + 1, "frames queued before the disconnect are delivered");
         assert!(matches!(slow.try_recv(), Err(mpsc::error::TryRecvError::Disconnected)));
     }
 
     #[test]
-    fn subscribers_are_bounded_and_the_gone_make_room() {
+    fn subscriber_limit_excludes_closed_queues() {
         let mut publisher = publisher();
         let mut queues: Vec<_> =
-            (0..SUBSCRIBERS_MAX).map(|_| publisher.subscribe(&[], &[], PLAIN).expect("room").1).collect();
-        assert!(publisher.subscribe(&[], &[], PLAIN).is_none());
+            (0..MAX_SUBSCRIBERS).map(|_| publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1).collect();
+        assert!(publisher.subscribe(&[], &[], EVENTS_ONLY).is_none());
         queues.pop();
-        assert!(publisher.subscribe(&[], &[], PLAIN).is_some());
+        assert!(publisher.subscribe(&[], &[], EVENTS_ONLY).is_some());
     }
 
     #[test]
-    fn digests_go_to_who_wants_them_and_buckets_to_who_asks() {
+    fn digests_and_buckets_go_only_to_requesting_subscribers() {
         let mut publisher = publisher();
-        let mut plain = publisher.subscribe(&[], &[], PLAIN).expect("room").1;
+        let mut plain = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
         let now = Instant::now();
-        publisher.stir();
-        assert_eq!(publisher.digests_due(now), None, "nobody wants them");
-        let (id, mut queue) = publisher.subscribe(&[], &[], Subscribe { digests: true, from: None }).expect("room");
-        assert_eq!(publisher.digests_due(now), Some(Duration::ZERO));
-        assert!(read(&mut plain).is_some() && read(&mut queue).is_some(), "the inventories");
-        let held = [(None, BlockHash(5)), (None, BlockHash(6)), (None, BlockHash(28 << 122))];
-        publisher.tell_digests(&held, &[], now);
-        assert_eq!(publisher.digests_due(now), None, "nothing happened since");
-        publisher.stir();
-        assert_eq!(publisher.digests_due(now + Duration::from_secs(1)), Some(Duration::from_secs(4)));
-        let Some(WorkerNews::Digests(told)) = read(&mut queue) else { panic!("digests") };
-        assert_eq!((told.tier, told.digests[3], told.digests.len()), (Tier::Device, Default::default(), 64));
-        assert_ne!(told.digests[28], Default::default());
+        publisher.mark_dirty();
+        assert_eq!(publisher.time_until_digests(now), None, "no subscriber requested digests");
+        let (id, mut queue) = publisher.subscribe(&[], &[], SubscribeRequest { digests: true, resume_from: None }).expect("subscribed");
+        assert_eq!(publisher.time_until_digests(now), Some(Duration::ZERO));
+        assert!(read(&mut plain).is_some() && read(&mut queue).is_some(), "initial snapshots");
+        let cached = [(None, BlockHash(5)), (None, BlockHash(6)), (None, BlockHash(28 << 122))];
+        publisher.publish_digests(&cached, &[], now);
+        assert_eq!(publisher.time_until_digests(now), None, "no activity since the last digest");
+        publisher.mark_dirty();
+        assert_eq!(publisher.time_until_digests(now + Duration::from_secs(1)), Some(Duration::from_secs(4)));
+        let Some(WorkerEvent::Digests(message)) = read(&mut queue) else { panic!("digests") };
+        assert_eq!((message.tier, message.digests[3], message.digests.len()), (Tier::Device, Default::default(), 64));
+        assert_ne!(message.digests[28], Default::default());
         assert!(
-            std::iter::from_fn(|| read(&mut queue)).all(|news| matches!(news, WorkerNews::Digests(told)
-            if told.digests == vec![Default::default(); 64])),
-            "the tiers below are empty"
+            std::iter::from_fn(|| read(&mut queue)).all(|event| matches!(event, WorkerEvent::Digests(message)
+            if message.digests == vec![Default::default(); 64])),
+            "offload tiers are empty"
         );
-        publisher.tell_buckets(id, BucketAsk { tier: Tier::Device, buckets: 1 | 1 << 3 }, &held, &[]);
-        let Some(WorkerNews::Bucket(part)) = read(&mut queue) else { panic!("a bucket") };
-        assert_eq!((part.bucket, part.more, part.blocks), (0, false, vec![BlockHash(5), BlockHash(6)]));
-        let Some(WorkerNews::Bucket(part)) = read(&mut queue) else { panic!("a bucket") };
-        assert_eq!((part.bucket, part.more, part.blocks), (3, false, Vec::new()));
+        publisher.send_buckets(id, ResyncRequest { tier: Tier::Device, buckets: 1 | 1 << 3 }, &cached, &[]);
+        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else { panic!("a bucket") };
+        assert_eq!((part.bucket, part.has_more, part.blocks), (0, false, vec![BlockHash(5), BlockHash(6)]));
+        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else { panic!("a bucket") };
+        assert_eq!((part.bucket, part.has_more, part.blocks), (3, false, Vec::new()));
         assert!(read(&mut queue).is_none() && read(&mut plain).is_none());
     }
 
     #[test]
-    fn a_stream_that_broke_goes_on_where_it_was() {
+    fn subscription_resumes_from_replay_buffer() {
         let mut publisher = publisher();
-        let from = |epoch, seq| Subscribe { digests: false, from: Some(ReadUpTo { epoch, seq }) };
+        let from = |epoch, seq| SubscribeRequest { digests: false, resume_from: Some(EventPosition { epoch, seq }) };
         publisher.publish(stored(1));
-        let mut queue = publisher.subscribe(&[], &[], PLAIN).expect("room").1;
-        assert!(matches!(read(&mut queue), Some(WorkerNews::Inventory(part)) if part.epoch == 3 && part.seq == 1));
+        let mut queue = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed").1;
+        assert!(matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.epoch == 3 && part.seq == 1));
         publisher.publish([stored(2), stored(3)].concat());
         publisher.publish(stored(4));
         let seqs = |queue: &mut mpsc::Receiver<Bytes>| {
-            let news = std::iter::from_fn(|| read(queue));
-            news.map(|news| if let WorkerNews::Events(batch) = news { batch.seq } else { u64::MAX }).collect::<Vec<_>>()
+            let events = std::iter::from_fn(|| read(queue));
+            events.map(|event| if let WorkerEvent::Events(batch) = event { batch.seq } else { u64::MAX }).collect::<Vec<_>>()
         };
-        let resumed = |publisher: &mut Publisher, epoch, seq| {
+        let resumed = |publisher: &mut KvEventPublisher, epoch, seq| {
             publisher.resume(from(epoch, seq)).map(|(_, mut queue)| (seqs(&mut queue), queue))
         };
-        // In the middle of a batch: it comes again whole. At the end: nothing is missing.
-        assert_eq!(resumed(&mut publisher, 3, 1).expect("kept").0, [1, 3]);
-        assert_eq!(resumed(&mut publisher, 3, 2).expect("kept").0, [1, 3]);
-        let (missed, mut queue) = resumed(&mut publisher, 3, 4).expect("kept");
+        // Resuming within a batch replays the whole batch.
+        assert_eq!(resumed(&mut publisher, 3, 1).expect("replayable").0, [1, 3]);
+        assert_eq!(resumed(&mut publisher, 3, 2).expect("replayable").0, [1, 3]);
+        let (missed, mut queue) = resumed(&mut publisher, 3, 4).expect("replayable");
         publisher.publish(stored(5));
         assert_eq!((missed, seqs(&mut queue)), (vec![3], vec![4]));
-        assert!(resumed(&mut publisher, 3, 0).is_none(), "before anybody listened");
-        assert!(resumed(&mut publisher, 2, 3).is_none(), "another life of the engine");
-        assert!(resumed(&mut publisher, 3, 99).is_none() && publisher.resume(PLAIN).is_none());
+        assert!(resumed(&mut publisher, 3, 0).is_none(), "events before the first subscription are not buffered");
+        assert!(resumed(&mut publisher, 2, 3).is_none(), "different epoch");
+        assert!(resumed(&mut publisher, 3, 99).is_none() && publisher.resume(EVENTS_ONLY).is_none());
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn replay_buffer_is_bounded() {
         let mut publisher = publisher();
-        let queue = publisher.subscribe(&[], &[], PLAIN).expect("room");
-        for at in 0..20_000u128 {
+        let queue = publisher.subscribe(&[], &[], EVENTS_ONLY).expect("subscribed");
+        for index in 0..20_000u128 {
             publisher
-                .publish(vec![KvEvent::Removed { blocks: (0..16).map(|hash| BlockHash(at << 64 | hash)).collect() }]);
+                .publish(vec![KvEvent::Removed { blocks: (0..16).map(|hash| BlockHash(index << 64 | hash)).collect() }]);
         }
-        assert!(publisher.kept_bytes <= KEPT_BYTES && publisher.kept.len() > 1_000);
-        let first = publisher.kept[0].0;
-        assert!(first > 0 && publisher.kept.iter().enumerate().all(|(at, (seq, _))| *seq == first + at as u64));
+        assert!(publisher.replay_bytes <= MAX_REPLAY_BYTES && publisher.replay_buffer.len() > 1_000);
+        let first = publisher.replay_buffer[0].0;
+        assert!(first > 0 && publisher.replay_buffer.iter().enumerate().all(|(index, (seq, _))| *seq == first + index as u64));
         assert!(
-            publisher.resume(Subscribe { digests: false, from: Some(ReadUpTo { epoch: 3, seq: first - 1 }) }).is_none()
+            publisher.resume(SubscribeRequest { digests: false, resume_from: Some(EventPosition { epoch: 3, seq: first - 1 }) }).is_none()
         );
         drop(queue);
     }
 
     #[test]
-    fn a_silent_one_tells_nothing_of_its_blocks() {
+    fn disabled_publisher_sends_only_an_empty_snapshot() {
         let worker = WorkerId { node: NodeId::new("n").expect("name"), index: 0 };
-        let mut publisher = Publisher::new(worker, Incarnation(1), 3, true);
-        let wants = Subscribe { digests: true, from: None };
-        let mut queue = publisher.subscribe(&[(None, BlockHash(1))], &[], wants).expect("room").1;
+        let mut publisher = KvEventPublisher::new(worker, Incarnation(1), 3, true);
+        let options = SubscribeRequest { digests: true, resume_from: None };
+        let mut queue = publisher.subscribe(&[(None, BlockHash(1))], &[], options).expect("subscribed").1;
         publisher.publish(stored(2));
-        publisher.stir();
-        assert_eq!(publisher.digests_due(Instant::now()), None);
+        publisher.mark_dirty();
+        assert_eq!(publisher.time_until_digests(Instant::now()), None);
         assert!(
-            matches!(read(&mut queue), Some(WorkerNews::Inventory(part)) if part.blocks.is_empty() && part.seq == 0)
+            matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.blocks.is_empty() && part.seq == 0)
         );
         assert!(read(&mut queue).is_none());
     }

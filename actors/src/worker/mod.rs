@@ -1,12 +1,11 @@
-//! Computes: owns one engine, admits requests to it, delivers its tokens, publishes its events and load.
+//! The worker actor: owns one engine, admits requests, streams their output and publishes KV events
+//! and load.
 //!
-//! Parent: `workers` supervisor. Children: none; the engine thread and the stream tasks belong to its state.
-//! Mailbox: news of its own engine thread and a changed lifecycle, a handful in a life; requests never pass it:
-//! they go through the bounded command channel of [`Port`].
-//! Owns: the engine and its KV blocks, the streams of the requests it took, its entry in the directory.
-//! Never: blocks on a client, nor keeps a block or a count in anything but a guard of its state.
-//! If it dies: its streams end with a typed fault, its KV blocks are lost, indexers see their subscription end
-//! and take a new inventory; it is started again with an empty engine.
+//! The mailbox carries only engine lifecycle events. Requests use the bounded command channel of
+//! [`EngineHandle`].
+//!
+//! A restart loses the KV cache and fails open streams with a typed error. Indexers then
+//! resubscribe and receive a new snapshot.
 
 mod errors;
 pub mod context;
@@ -35,69 +34,68 @@ use ractor::ActorProcessingErr;
 use ractor::ActorRef;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
-use starling_protocol::disagg::KvLink;
+use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::endpoints;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::ModelVersion;
 use tokio::sync::watch;
 
-use context::WorkerShared;
-use crate::engine_handle::blocks::Returns;
-use crate::engine_handle::command::COMMANDS_MAX;
-use crate::engine_handle::handle::Cancels;
-use crate::engine_handle::handle::Port;
-use crate::handle_slot::Seated;
-use crate::transfer::KvFace;
-use crate::transfer::Party;
+use context::WorkerContext;
+use crate::engine_handle::blocks::BlockReleaser;
+use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
+use crate::engine_handle::handle::CancelQueue;
+use crate::engine_handle::handle::EngineHandle;
+use crate::handle_slot::SlotGuard;
+use crate::transfer::KvConnector;
+use crate::transfer::TransferPeer;
 use engine_loop::EngineArgs;
-use engine_loop::EngineNews;
+use engine_loop::EngineLoopEvent;
 use engine_loop::thread::EngineThread;
-use handlers::generate::GenerateDoor;
-use handlers::kv_events::EventsDoor;
-use handlers::kv_transfer::KvDoor;
+use handlers::generate::GenerateHandler;
+use handlers::kv_events::KvEventsHandler;
+use handlers::kv_transfer::KvTransferHandler;
 
-/// Streams of one worker, requests and subscribers together.
-const STREAMS_MAX: usize = 16_384;
+/// Limit on a worker's streams, including requests and subscriptions.
+const MAX_STREAMS: usize = 16_384;
 
 /// Registers a worker's stream endpoints. They stay registered across restarts.
-pub(crate) fn register_endpoints(shared: &Arc<WorkerShared>) {
+pub(crate) fn register_endpoints(shared: &Arc<WorkerContext>) {
     let registry = shared.mesh.endpoints();
     let index = shared.id.index;
-    registry.serve(endpoints::worker_generate(index), Arc::new(GenerateDoor(shared.clone())));
-    registry.serve(endpoints::worker_events(index), Arc::new(EventsDoor(shared.clone())));
-    registry.serve(endpoints::worker_kv(index), Arc::new(KvDoor(shared.clone())));
+    registry.serve(endpoints::worker_generate(index), Arc::new(GenerateHandler(shared.clone())));
+    registry.serve(endpoints::worker_events(index), Arc::new(KvEventsHandler(shared.clone())));
+    registry.serve(endpoints::worker_kv(index), Arc::new(KvTransferHandler(shared.clone())));
 }
 
-/// What a worker is told.
 #[derive(Debug)]
 pub(crate) enum WorkerMsg {
-    /// Its engine thread has news.
-    Engine(EngineNews),
+    /// A lifecycle event from the engine thread.
+    Engine(EngineLoopEvent),
     /// The engine thread has stopped making progress.
     Stalled,
 }
 
 impl ractor::Message for WorkerMsg {}
 
-/// The actor.
 pub(crate) struct Worker;
 
-/// What one life owns. The order matters: the face goes first, then the engine with all its outboxes, then the
-/// streams, which have seen the outboxes close or are ended by their guards.
+/// Field order matters: the handles are withdrawn first, then stopping the engine closes the
+/// outboxes, and finally the remaining stream tasks are aborted.
 pub(crate) struct WorkerState {
-    _seated: Seated<Port>,
-    _connector: Option<Seated<KvFace>>,
-    port: Arc<Port>,
-    _engine: EngineThread,
+    _handle_guard: SlotGuard<EngineHandle>,
+    _connector: Option<SlotGuard<KvConnector>>,
+    engine: Arc<EngineHandle>,
+    _engine_thread: EngineThread,
     _tasks: TaskOwner,
-    _entry: WarmingEntry,
+    _routing_guard: RoutingGuard,
 }
 
-/// Takes a dead worker out of routing at once: its entry says warming until its engine is built again.
-struct WarmingEntry(Arc<WorkerShared>);
+/// Marks a serving worker as warming on drop, which removes it from routing until its engine is
+/// rebuilt.
+struct RoutingGuard(Arc<WorkerContext>);
 
-impl Drop for WarmingEntry {
+impl Drop for RoutingGuard {
     fn drop(&mut self) {
         if *self.0.lifecycle.borrow() == Lifecycle::Serving {
             self.0.publish(Lifecycle::Warming, None);
@@ -108,57 +106,56 @@ impl Drop for WarmingEntry {
 impl Actor for Worker {
     type Msg = WorkerMsg;
     type State = WorkerState;
-    type Arguments = Arc<WorkerShared>;
+    type Arguments = Arc<WorkerContext>;
 
     async fn pre_start(
         &self,
         myself: ActorRef<WorkerMsg>,
-        shared: Arc<WorkerShared>,
+        shared: Arc<WorkerContext>,
     ) -> Result<WorkerState, ActorProcessingErr> {
         shared.epoch.fetch_add(1, Ordering::Relaxed);
         if !shared.draining.load(Ordering::SeqCst) {
             shared.publish(Lifecycle::Warming, None);
         }
-        let tasks = TaskOwner::new(STREAMS_MAX, &myself);
-        let (commands, inbox) = sync_channel(COMMANDS_MAX);
-        let (load_sender, load) = watch::channel(first_report(&shared));
-        let (tiers_told, tiers_seen) = watch::channel(None);
-        let port = Arc::new(Port {
+        let tasks = TaskOwner::new(MAX_STREAMS, &myself);
+        let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
+        let (load_sender, load) = watch::channel(initial_load_report(&shared));
+        let (tier_stats_tx, tier_stats_rx) = watch::channel(None);
+        let engine = Arc::new(EngineHandle {
             commands: commands.clone(),
-            cancels: Arc::new(Cancels::default()),
+            cancels: Arc::new(CancelQueue::default()),
             load,
-            tiers: tiers_seen,
+            tier_stats: tier_stats_rx,
             watchdog: Arc::default(),
             limits: Arc::new(OnceLock::new()),
-            returns: Returns::new(commands.clone()),
-            arrivals: Arc::default(),
-            tasks: tasks.tasks(),
+            release_queue: BlockReleaser::new(commands.clone()),
+            pending_migrations: Arc::default(),
+            tasks: tasks.spawner(),
             next_key: AtomicU64::new(0),
-            lives: Arc::default(),
+            active_requests: Arc::default(),
         });
-        port.tasks.spawn(report_stall(port.clone(), shared.stall_timeout, myself.clone()));
+        engine.tasks.spawn(report_stall(engine.clone(), shared.stall_timeout, myself.clone()));
         let args = EngineArgs {
             worker: shared.id.clone(),
             incarnation: shared.incarnation,
             model: shared.model.clone(),
             commands: inbox,
-            cancels: port.cancels.clone(),
+            cancels: engine.cancels.clone(),
             load: load_sender,
-            watchdog: port.watchdog.clone(),
-            limits: port.limits.clone(),
+            watchdog: engine.watchdog.clone(),
+            limits: engine.limits.clone(),
             tiers: shared.tiers.clone(),
-            tiers_told,
+            tier_stats_tx,
             epoch: shared.epoch.load(Ordering::Relaxed),
-            silent: shared.silent,
+            kv_events_disabled: shared.kv_events_disabled,
             faults: shared.faults.clone(),
-            returns: port.returns.clone(),
-            arrivals: port.arrivals.clone(),
-            // An actor that has ended needs no news.
-            tell: Box::new(move |news| drop(myself.send_message(WorkerMsg::Engine(news)))),
+            release_queue: engine.release_queue.clone(),
+            pending_migrations: engine.pending_migrations.clone(),
+            notify: Box::new(move |event| drop(myself.send_message(WorkerMsg::Engine(event)))),
         };
-        let engine = EngineThread::start(args, commands, shared.engine_slots.clone())?;
-        let entry = WarmingEntry(shared.clone());
-        Ok(WorkerState { _seated: shared.seat.sit(port.clone()), _connector: None, port, _engine: engine, _tasks: tasks, _entry: entry })
+        let engine_thread = EngineThread::start(args, commands, shared.engine_slots.clone())?;
+        let routing_guard = RoutingGuard(shared.clone());
+        Ok(WorkerState { _handle_guard: shared.engine_handle.install(engine.clone()), _connector: None, engine, _engine_thread: engine_thread, _tasks: tasks, _routing_guard: routing_guard })
     }
 
     async fn handle(
@@ -167,15 +164,15 @@ impl Actor for Worker {
         message: WorkerMsg,
         state: &mut WorkerState,
     ) -> Result<(), ActorProcessingErr> {
-        let shared = &state._entry.0;
+        let shared = &state._routing_guard.0;
         match message {
-            WorkerMsg::Engine(EngineNews::KvPool(pool)) => {
-                let party = Party { worker: shared.id.clone(), incarnation: shared.incarnation };
-                let connector = KvFace::new(party, *pool, state.port.clone(), shared.agent.clone());
-                state._connector = Some(shared.kv.sit(Arc::new(connector)));
+            WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
+                let peer_id = TransferPeer { worker: shared.id.clone(), incarnation: shared.incarnation };
+                let connector = KvConnector::new(peer_id, *pool, state.engine.clone(), shared.agent.clone());
+                state._connector = Some(shared.kv.install(Arc::new(connector)));
                 Ok(())
             }
-            WorkerMsg::Engine(EngineNews::Ready(capabilities)) => {
+            WorkerMsg::Engine(EngineLoopEvent::Ready(capabilities)) => {
                 if !shared.draining.load(Ordering::SeqCst) {
                     shared.publish(Lifecycle::Serving, Some(&capabilities));
                 }
@@ -183,7 +180,7 @@ impl Actor for Worker {
                 tracing::info!(
                     worker = %shared.id,
                     model = %card.id,
-                    version = %ModelVersion::of(card),
+                    version = %ModelVersion::from_card(card),
                     checkpoint = card.checkpoint,
                     tokenizer = card.bundle_digest.get(..12),
                     context_length = card.context_length,
@@ -191,12 +188,13 @@ impl Actor for Worker {
                 );
                 Ok(())
             }
-            WorkerMsg::Engine(EngineNews::Away(reason)) => {
-                // Out of routing until it is back; what it had taken has ended with a fault.
+            WorkerMsg::Engine(EngineLoopEvent::Unavailable(reason)) => {
+                // Stop routing to the worker until the engine recovers. Its requests have already
+                // failed.
                 if *shared.lifecycle.borrow() == Lifecycle::Serving {
                     shared.publish(Lifecycle::Warming, None);
                 }
-                tracing::info!(worker = %shared.id, reason, "worker waits for its engine");
+                tracing::info!(worker = %shared.id, reason, "worker is waiting for its engine");
                 Ok(())
             }
             WorkerMsg::Stalled => {
@@ -204,27 +202,27 @@ impl Actor for Worker {
                 let timeout = shared.stall_timeout;
                 Err(format!("the engine made no progress within --engine-stall-timeout-secs ({timeout:?})").into())
             }
-            WorkerMsg::Engine(EngineNews::Ended(reason)) => Err(format!("the engine ended: {reason}").into()),
+            WorkerMsg::Engine(EngineLoopEvent::Exited(reason)) => Err(format!("engine thread exited: {reason}").into()),
         }
     }
 }
 
-async fn report_stall(port: Arc<Port>, timeout: Duration, worker: ActorRef<WorkerMsg>) {
-    port.watchdog.wait_for_stall(timeout, &port.commands).await;
+async fn report_stall(engine: Arc<EngineHandle>, timeout: Duration, worker: ActorRef<WorkerMsg>) {
+    engine.watchdog.wait_for_stall(timeout, &engine.commands).await;
     // Fails only if the worker has already stopped.
     worker.send_message(WorkerMsg::Stalled).ok();
 }
 
-fn first_report(shared: &WorkerShared) -> LoadReport {
+fn initial_load_report(shared: &WorkerContext) -> LoadReport {
     LoadReport {
         worker: shared.id.clone(),
         incarnation: shared.incarnation,
         draining: false,
         load: EngineLoad::default(),
         rates: None,
-        turn_age_ms: 0,
+        heartbeat_age_ms: 0,
         admitted: 0,
-        link: KvLink::default(),
+        transfer_rate: KvTransferRate::default(),
         tiers: None,
     }
 }

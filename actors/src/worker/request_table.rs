@@ -1,8 +1,4 @@
-//! Which sequence of the engine belongs to which answer of which request. Pure.
-//!
-//! Called by the engine thread. Fans a request out into one sequence per choice and turns what a step did to a
-//! sequence into the frame of an answer. `O` is where a request's frames go; the ledger only keeps it.
-//! Bounds: one entry per live sequence and request, gone with the last answer.
+//! Maps engine sequences to requests and choices, and converts step deltas into response frames.
 
 use std::collections::HashMap;
 
@@ -16,114 +12,110 @@ use crate::engine_handle::request::RequestKey;
 #[derive(Debug)]
 struct Entry<O> {
     outbox: O,
-    /// Tokens of all its answers.
-    said: u64,
-    live: Vec<SequenceId>,
+    /// Summed over all choices.
+    num_output_tokens: u64,
+    unfinished: Vec<SequenceId>,
 }
 
-/// What a step's delta means for its request.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Applied {
-    /// The sequence was given up meanwhile.
+pub(crate) enum DeltaOutcome {
+    /// The sequence was already removed.
     Unknown,
-    /// News of an answer; `last` when it ends the whole request.
+    /// Output of one choice. `last` is set if it finishes the request.
     Frame { key: RequestKey, frame: GenerateFrame, last: bool },
-    /// The engine failed on it, or ended it without being asked.
+    /// The engine failed or unexpectedly canceled the sequence.
     Failed { key: RequestKey },
 }
 
-/// The live requests of one engine.
+/// The active requests of one engine. `O` is the outbox type.
 #[derive(Debug)]
-pub(crate) struct Ledger<O> {
-    next: u64,
+pub(crate) struct RequestTable<O> {
+    next_id: u64,
     sequences: HashMap<SequenceId, (RequestKey, u32)>,
     requests: HashMap<RequestKey, Entry<O>>,
 }
 
-impl<O> Ledger<O> {
+impl<O> RequestTable<O> {
     pub(crate) fn new() -> Self {
-        Self { next: 0, sequences: HashMap::new(), requests: HashMap::new() }
+        Self { next_id: 0, sequences: HashMap::new(), requests: HashMap::new() }
     }
 
-    /// Enters a request; returns the sequence of each of these choices, in order.
-    pub(crate) fn admit(
+    /// Adds a request and returns one sequence ID per choice, in order.
+    pub(crate) fn insert(
         &mut self,
         key: RequestKey,
         choices: impl IntoIterator<Item = u32>,
         outbox: O,
     ) -> Vec<SequenceId> {
-        let live: Vec<SequenceId> = choices
+        let unfinished: Vec<SequenceId> = choices
             .into_iter()
             .map(|choice| {
-                let id = SequenceId(self.next);
-                self.next += 1;
+                let id = SequenceId(self.next_id);
+                self.next_id += 1;
                 self.sequences.insert(id, (key, choice));
                 id
             })
             .collect();
-        self.requests.insert(key, Entry { outbox, live: live.clone(), said: 0 });
-        live
+        self.requests.insert(key, Entry { outbox, unfinished: unfinished.clone(), num_output_tokens: 0 });
+        unfinished
     }
 
-    /// The sequence of one answer of a request, until it has ended.
+    /// Returns the sequence of an unfinished choice.
     pub(crate) fn sequence(&self, key: RequestKey, choice: u32) -> Option<SequenceId> {
-        let live = &self.requests.get(&key)?.live;
-        live.iter().copied().find(|id| self.sequences.get(id).is_some_and(|(_, known)| *known == choice))
+        let unfinished = &self.requests.get(&key)?.unfinished;
+        unfinished.iter().copied().find(|id| self.sequences.get(id).is_some_and(|(_, candidate)| *candidate == choice))
     }
 
-    /// Answers of a request that have not ended.
-    pub(crate) fn live(&self, key: RequestKey) -> usize {
-        self.requests.get(&key).map_or(0, |entry| entry.live.len())
+    pub(crate) fn num_unfinished(&self, key: RequestKey) -> usize {
+        self.requests.get(&key).map_or(0, |entry| entry.unfinished.len())
     }
 
-    /// An answer goes on elsewhere; with the last one the request is struck out, and its outbox returned.
-    pub(crate) fn leave(&mut self, key: RequestKey, id: SequenceId) -> Option<O> {
+    /// Removes a migrated sequence. If it was the last, also removes the request and returns its
+    /// outbox.
+    pub(crate) fn remove_sequence(&mut self, key: RequestKey, id: SequenceId) -> Option<O> {
         self.sequences.remove(&id);
         let entry = self.requests.get_mut(&key)?;
-        entry.live.retain(|other| *other != id);
-        let gone = entry.live.is_empty();
-        if gone { self.remove(key).map(|(outbox, _)| outbox) } else { None }
+        entry.unfinished.retain(|other| *other != id);
+        let is_empty = entry.unfinished.is_empty();
+        if is_empty { self.remove(key).map(|(outbox, _)| outbox) } else { None }
     }
 
-    /// Tokens that a request has said, all its answers together.
-    pub(crate) fn said(&self, key: RequestKey) -> u64 {
-        self.requests.get(&key).map_or(0, |entry| entry.said)
+    pub(crate) fn num_output_tokens(&self, key: RequestKey) -> u64 {
+        self.requests.get(&key).map_or(0, |entry| entry.num_output_tokens)
     }
 
-    /// Where a request's frames go.
     pub(crate) fn outbox(&self, key: RequestKey) -> Option<&O> {
         self.requests.get(&key).map(|entry| &entry.outbox)
     }
 
-    /// Strikes a request out; returns its outbox and the sequences still to be cancelled.
+    /// Removes a request. Returns its outbox and the sequences to cancel.
     pub(crate) fn remove(&mut self, key: RequestKey) -> Option<(O, Vec<SequenceId>)> {
         let entry = self.requests.remove(&key)?;
-        for id in &entry.live {
+        for id in &entry.unfinished {
             self.sequences.remove(id);
         }
-        Some((entry.outbox, entry.live))
+        Some((entry.outbox, entry.unfinished))
     }
 
-    /// Enters what a step did. A request that ended or failed stays until [`Ledger::remove`].
-    pub(crate) fn apply(&mut self, delta: SequenceDelta) -> Applied {
-        let Some(&(key, choice)) = self.sequences.get(&delta.id) else { return Applied::Unknown };
+    /// Applies a step delta. A finished or failed request stays until [`Self::remove`].
+    pub(crate) fn apply(&mut self, delta: SequenceDelta) -> DeltaOutcome {
+        let Some(&(key, choice)) = self.sequences.get(&delta.id) else { return DeltaOutcome::Unknown };
         if delta.finish.is_some() {
             self.sequences.remove(&delta.id);
         }
-        let Some(entry) = self.requests.get_mut(&key) else { return Applied::Unknown };
+        let Some(entry) = self.requests.get_mut(&key) else { return DeltaOutcome::Unknown };
         if delta.finish.is_some() {
-            entry.live.retain(|id| *id != delta.id);
+            entry.unfinished.retain(|id| *id != delta.id);
         }
         if matches!(delta.finish, Some(FinishReason::Cancelled | FinishReason::Error)) {
-            return Applied::Failed { key };
+            return DeltaOutcome::Failed { key };
         }
-        entry.said += delta.tokens.len() as u64;
-        let last = entry.live.is_empty();
+        entry.num_output_tokens += delta.tokens.len() as u64;
+        let last = entry.unfinished.is_empty();
         let SequenceDelta { tokens, cached_tokens, finish, .. } = delta;
-        Applied::Frame { key, frame: GenerateFrame { choice, tokens, cached_tokens, finish }, last }
+        DeltaOutcome::Frame { key, frame: GenerateFrame { choice, tokens, cached_tokens, finish }, last }
     }
 
-    /// Requests that have not ended.
     pub(crate) fn len(&self) -> usize {
         self.requests.len()
     }
@@ -140,50 +132,49 @@ mod tests {
     }
 
     #[test]
-    fn a_request_ends_with_its_last_choice() {
-        let mut ledger = Ledger::new();
-        let ids = ledger.admit(RequestKey(1), 0..2, ());
-        let last = |applied| matches!(applied, Applied::Frame { last: true, .. });
-        assert!(!last(ledger.apply(delta(ids[1], Some(FinishReason::Stop)))));
-        assert!(!last(ledger.apply(delta(ids[0], None))));
-        assert!(last(ledger.apply(delta(ids[0], Some(FinishReason::Length)))));
-        assert_eq!(ledger.remove(RequestKey(1)), Some(((), Vec::new())));
-        assert_eq!(ledger.len(), 0);
+    fn request_finishes_with_last_choice() {
+        let mut table = RequestTable::new();
+        let ids = table.insert(RequestKey(1), 0..2, ());
+        let last = |outcome| matches!(outcome, DeltaOutcome::Frame { last: true, .. });
+        assert!(!last(table.apply(delta(ids[1], Some(FinishReason::Stop)))));
+        assert!(!last(table.apply(delta(ids[0], None))));
+        assert!(last(table.apply(delta(ids[0], Some(FinishReason::Length)))));
+        assert_eq!(table.remove(RequestKey(1)), Some(((), Vec::new())));
+        assert_eq!(table.len(), 0);
     }
 
     #[test]
-    fn a_failed_choice_fails_the_request_and_names_what_is_left_to_cancel() {
-        let mut ledger = Ledger::new();
-        let ids = ledger.admit(RequestKey(1), 0..3, ());
-        assert_eq!(ledger.apply(delta(ids[1], Some(FinishReason::Error))), Applied::Failed { key: RequestKey(1) });
-        assert_eq!(ledger.remove(RequestKey(1)), Some(((), vec![ids[0], ids[2]])));
-        assert_eq!(ledger.apply(delta(ids[0], None)), Applied::Unknown);
+    fn failed_choice_fails_request_and_returns_sequences_to_cancel() {
+        let mut table = RequestTable::new();
+        let ids = table.insert(RequestKey(1), 0..3, ());
+        assert_eq!(table.apply(delta(ids[1], Some(FinishReason::Error))), DeltaOutcome::Failed { key: RequestKey(1) });
+        assert_eq!(table.remove(RequestKey(1)), Some(((), vec![ids[0], ids[2]])));
+        assert_eq!(table.apply(delta(ids[0], None)), DeltaOutcome::Unknown);
     }
 
     proptest! {
-        /// Any order of finishes and removals leaves nothing behind.
         #[test]
-        fn zero_at_rest(steps in proptest::collection::vec((0u64..6, 0usize..3, 0u8..3), 0..60)) {
-            let mut ledger = Ledger::new();
-            let ids: Vec<Vec<SequenceId>> = (0..6).map(|key| ledger.admit(RequestKey(key), 0..3, key)).collect();
-            for (key, at, what) in steps {
-                let key_name = RequestKey(key);
-                let id = ids[key as usize][at];
-                match what {
-                    0 => drop(ledger.apply(delta(id, None))),
-                    1 => match ledger.apply(delta(id, Some(FinishReason::Stop))) {
-                        Applied::Frame { key, last: true, .. } => prop_assert!(ledger.remove(key).is_some()),
-                        Applied::Failed { .. } => prop_assert!(false),
+        fn no_entries_leak_in_any_order(steps in proptest::collection::vec((0u64..6, 0usize..3, 0u8..3), 0..60)) {
+            let mut table = RequestTable::new();
+            let ids: Vec<Vec<SequenceId>> = (0..6).map(|key| table.insert(RequestKey(key), 0..3, key)).collect();
+            for (key, index, action) in steps {
+                let request_key = RequestKey(key);
+                let id = ids[key as usize][index];
+                match action {
+                    0 => drop(table.apply(delta(id, None))),
+                    1 => match table.apply(delta(id, Some(FinishReason::Stop))) {
+                        DeltaOutcome::Frame { key, last: true, .. } => prop_assert!(table.remove(key).is_some()),
+                        DeltaOutcome::Failed { .. } => prop_assert!(false),
                         _ => {}
                     },
-                    _ => drop(ledger.remove(key_name)),
+                    _ => drop(table.remove(request_key)),
                 }
-                prop_assert_eq!(ledger.outbox(key_name).is_some(), ledger.requests.contains_key(&key_name));
+                prop_assert_eq!(table.outbox(request_key).is_some(), table.requests.contains_key(&request_key));
             }
             for key in 0..6 {
-                drop(ledger.remove(RequestKey(key)));
+                drop(table.remove(RequestKey(key)));
             }
-            prop_assert!(ledger.sequences.is_empty() && ledger.requests.is_empty());
+            prop_assert!(table.sequences.is_empty() && table.requests.is_empty());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How fast pages move beside plain copies of the driver, and how soon the end of work is known.
+//! Measures paged copy bandwidth against contiguous driver copies, and fence wakeup latency.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,50 +10,49 @@ use std::thread::Thread;
 use std::time::Instant;
 
 use starling_cuda::DeviceMemory;
-use starling_cuda::End;
+use starling_cuda::BufferRef;
 use starling_cuda::Gpu;
 use starling_cuda::Span;
-use starling_cuda::Staging;
+use starling_cuda::StagingPool;
 use starling_cuda::Stream;
 
-use crate::workload::Outcome;
-use crate::workload::PATIENCE;
-use crate::workload::awaited;
-use crate::workload::back;
+use crate::workload::BenchResult;
+use crate::workload::GPU_TIMEOUT;
+use crate::workload::wait_for_fence;
+use crate::workload::reverse_spans;
 use crate::workload::check;
-use crate::workload::median;
-use crate::workload::rate;
-use crate::workload::scattered;
+use crate::workload::median_time;
+use crate::workload::report_bandwidth;
+use crate::workload::gather_spans;
 
-const TOTAL: u64 = 64 << 20;
+const TOTAL_BYTES: u64 = 64 << 20;
 
-/// All of them.
-pub(crate) fn all(gpu: &Gpu) -> Outcome<()> {
+pub(crate) fn run(gpu: &Gpu) -> BenchResult<()> {
     let stream = Stream::new(gpu)?;
     let (memory, other) = (DeviceMemory::new(gpu, 256 << 20)?, DeviceMemory::new(gpu, 256 << 20)?);
-    let staging = Staging::new(gpu, TOTAL as usize)?;
-    let lease = staging.lease(TOTAL as usize)?;
-    let (device, target, host) = (End::Device(&memory), End::Device(&other), End::Staged(&lease));
-    let whole = Span { from: 0, to: 0, len: TOTAL };
-    for (what, from, to) in
+    let staging = StagingPool::new(gpu, TOTAL_BYTES as usize)?;
+    let lease = staging.allocate(TOTAL_BYTES as usize)?;
+    let (device, target, host) = (BufferRef::Device(&memory), BufferRef::Device(&other), BufferRef::Staged(&lease));
+    let full_span = Span { from: 0, to: 0, len: TOTAL_BYTES };
+    for (label, from, to) in
         [("host to GPU", host, device), ("GPU to host", device, host), ("GPU to GPU", device, target)]
     {
-        let plain = median(|| awaited(&stream.copy_whole(from, to, whole)?))?;
-        let plain = rate(&format!("{what}, 64 MiB, plain copy"), TOTAL, plain);
+        let baseline = median_time(|| wait_for_fence(&stream.copy_contiguous(from, to, full_span)?))?;
+        let baseline = report_bandwidth(&format!("{label}, 64 MiB, plain copy"), TOTAL_BYTES, baseline);
         for (pages, bytes) in [(2000, 16 << 10), (1000, 64 << 10), (64, 1 << 20), (1, 64 << 20)] {
-            let spans = scattered(pages, bytes, (256 << 20) / bytes);
-            // Only the GPU's side is scattered: host memory is a lease, where pages lie one after another.
-            let spans = if matches!(from, End::Staged(_)) { back(&spans) } else { spans };
-            let took = median(|| awaited(&stream.copy(from, to, &spans)?))?;
-            let kernel = rate(&format!("{what}, {pages} pages of {} KiB, kernel", bytes >> 10), pages * bytes, took);
-            println!("{:<64} {:>12.2} of the plain copy", "", kernel / plain);
+            let spans = gather_spans(pages, bytes, (256 << 20) / bytes);
+            // Only the GPU side is scattered. Pages in a staging lease are contiguous.
+            let spans = if matches!(from, BufferRef::Staged(_)) { reverse_spans(&spans) } else { spans };
+            let elapsed = median_time(|| wait_for_fence(&stream.copy(from, to, &spans)?))?;
+            let kernel = report_bandwidth(&format!("{label}, {pages} pages of {} KiB, kernel", bytes >> 10), pages * bytes, elapsed);
+            println!("{:<64} {:>12.2} of the plain copy", "", kernel / baseline);
         }
     }
-    let spans = scattered(4000, 16 << 10, (256 << 20) >> 14);
-    let took =
-        median(|| stream.sums(device, &spans)?.wait(PATIENCE)?.map(drop).ok_or_else(|| "no sums in time".into()))?;
-    rate("sums of 4,000 pages of 16 KiB", 4000 << 14, took);
-    fence(&stream, device, target)
+    let spans = gather_spans(4000, 16 << 10, (256 << 20) >> 14);
+    let elapsed =
+        median_time(|| stream.checksums(device, &spans)?.wait(GPU_TIMEOUT)?.map(drop).ok_or_else(|| "checksums timed out".into()))?;
+    report_bandwidth("checksums of 4,000 pages of 16 KiB", 4000 << 14, elapsed);
+    measure_fence_latency(&stream, device, target)
 }
 
 struct Unpark(Thread);
@@ -64,20 +63,20 @@ impl Wake for Unpark {
     }
 }
 
-/// From the post of a tiny copy to the wake-up of the task that awaits it.
-fn fence(stream: &Stream, from: End<'_>, to: End<'_>) -> Outcome<()> {
+/// Measures the time from submitting a 16-byte copy to waking the awaiting task.
+fn measure_fence_latency(stream: &Stream, from: BufferRef<'_>, to: BufferRef<'_>) -> BenchResult<()> {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let took = median(|| {
+    let elapsed = median_time(|| {
         let mut fence = pin!(stream.copy(from, to, &[Span { from: 0, to: 0, len: 16 }])?);
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + GPU_TIMEOUT;
         while fence.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return Err("the fence did not wake its task".into());
             }
-            thread::park_timeout(PATIENCE);
+            thread::park_timeout(GPU_TIMEOUT);
         }
         Ok(())
     })?;
-    println!("{:<64} {:>9.3} ms", "post to wake-up of the awaiting task, 16 bytes", took.as_secs_f64() * 1e3);
-    check("a fence wakes the task that awaits it", took < PATIENCE / 2)
+    println!("{:<64} {:>9.3} ms", "submit-to-wakeup latency, 16 bytes", elapsed.as_secs_f64() * 1e3);
+    check("a fence wakes the task that awaits it", elapsed < GPU_TIMEOUT / 2)
 }

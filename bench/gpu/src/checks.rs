@@ -1,94 +1,93 @@
-//! What must hold: every byte where it belongs, sums equal to the host's, nothing outside its memory touched.
+//! Correctness checks for GPU copies: data integrity, checksums, bounds and buffer lifetimes.
 
 use starling_cuda::CudaError;
 use starling_cuda::DeviceMemory;
-use starling_cuda::End;
+use starling_cuda::BufferRef;
 use starling_cuda::Gpu;
 use starling_cuda::Span;
-use starling_cuda::Staging;
+use starling_cuda::StagingPool;
 use starling_cuda::Stream;
-use starling_kv_transport::page_sum;
+use starling_kv_transport::page_checksum;
 
-use crate::workload::Outcome;
-use crate::workload::PATIENCE;
-use crate::workload::awaited;
-use crate::workload::back;
+use crate::workload::BenchResult;
+use crate::workload::GPU_TIMEOUT;
+use crate::workload::wait_for_fence;
+use crate::workload::reverse_spans;
 use crate::workload::check;
 use crate::workload::pattern;
-use crate::workload::scattered;
+use crate::workload::gather_spans;
 
-const PAGE: u64 = 16 << 10;
-const PLACES: u64 = 4096;
+const PAGE_BYTES: u64 = 16 << 10;
+const SLOTS: u64 = 4096;
 const PAGES: u64 = 2000;
 
-/// All of them.
-pub(crate) fn all(gpu: &Gpu) -> Outcome<()> {
+pub(crate) fn run(gpu: &Gpu) -> BenchResult<()> {
     let stream = Stream::new(gpu)?;
-    sums(gpu, &stream)?;
-    round_trip(gpu, &stream)?;
-    refusals(gpu, &stream)?;
-    early_drop(gpu)
+    check_checksums(gpu, &stream)?;
+    check_round_trip(gpu, &stream)?;
+    check_invalid_arguments(gpu, &stream)?;
+    check_early_drop(gpu)
 }
 
-fn sums(gpu: &Gpu, stream: &Stream) -> Outcome<()> {
+fn check_checksums(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
     let bytes = pattern(4 << 20, 1);
     let memory = DeviceMemory::new(gpu, bytes.len())?;
     memory.write(0, &bytes)?;
     let sizes = [256, 272, 1008, 1024, 1040, 4096, 16_384, 16_400, 65_600, 1 << 20];
-    let begins = sizes.iter().scan(0, |at, len| Some(std::mem::replace(at, *at + len)));
-    let spans: Vec<Span> = begins.zip(sizes).map(|(from, len)| Span { from, to: 0, len }).collect();
+    let offsets = sizes.iter().scan(0, |offset, len| Some(std::mem::replace(offset, *offset + len)));
+    let spans: Vec<Span> = offsets.zip(sizes).map(|(from, len)| Span { from, to: 0, len }).collect();
     let on_host: Vec<u64> =
-        spans.iter().map(|span| page_sum(&bytes[span.from as usize..(span.from + span.len) as usize])).collect();
-    let on_gpu = stream.sums(End::Device(&memory), &spans)?.wait(PATIENCE)?.ok_or("no sums in time")?;
-    check("sums of ten page sizes on the GPU are those of the host", on_gpu == on_host)
+        spans.iter().map(|span| page_checksum(&bytes[span.from as usize..(span.from + span.len) as usize])).collect();
+    let on_gpu = stream.checksums(BufferRef::Device(&memory), &spans)?.wait(GPU_TIMEOUT)?.ok_or("checksums timed out")?;
+    check("GPU and host checksums match for ten page sizes", on_gpu == on_host)
 }
 
-fn round_trip(gpu: &Gpu, stream: &Stream) -> Outcome<()> {
-    let bytes = pattern((PAGE * PLACES) as usize, 2);
+fn check_round_trip(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
+    let bytes = pattern((PAGE_BYTES * SLOTS) as usize, 2);
     let (memory, other) = (DeviceMemory::new(gpu, bytes.len())?, DeviceMemory::new(gpu, bytes.len())?);
     memory.write(0, &bytes)?;
-    let staging = Staging::new(gpu, (PAGE * PAGES) as usize)?;
-    let lease = staging.lease((PAGE * PAGES) as usize)?;
-    let spans = scattered(PAGES, PAGE, PLACES);
-    awaited(&stream.copy(End::Device(&memory), End::Staged(&lease), &spans)?)?;
-    let mut gathered = vec![0; (PAGE * PAGES) as usize];
+    let staging = StagingPool::new(gpu, (PAGE_BYTES * PAGES) as usize)?;
+    let lease = staging.allocate((PAGE_BYTES * PAGES) as usize)?;
+    let spans = gather_spans(PAGES, PAGE_BYTES, SLOTS);
+    wait_for_fence(&stream.copy(BufferRef::Device(&memory), BufferRef::Staged(&lease), &spans)?)?;
+    let mut gathered = vec![0; (PAGE_BYTES * PAGES) as usize];
     staging.region().read(lease.offset(), &mut gathered).ok_or("the lease lies outside its region")?;
-    let page = |at: u64| at as usize..(at + PAGE) as usize;
-    let right = spans.iter().all(|span| gathered[page(span.to)] == bytes[page(span.from)]);
-    check("2,000 scattered pages of 16 KiB are gathered into staging", right)?;
-    awaited(&stream.copy(End::Staged(&lease), End::Device(&other), &back(&spans))?)?;
+    let page = |offset: u64| offset as usize..(offset + PAGE_BYTES) as usize;
+    let correct = spans.iter().all(|span| gathered[page(span.to)] == bytes[page(span.from)]);
+    check("2,000 scattered pages of 16 KiB are gathered into staging", correct)?;
+    wait_for_fence(&stream.copy(BufferRef::Staged(&lease), BufferRef::Device(&other), &reverse_spans(&spans))?)?;
     let mut scattered = vec![0; bytes.len()];
     other.read(0, &mut scattered)?;
-    let taken: std::collections::HashSet<u64> = spans.iter().map(|span| span.from).collect();
-    let places = (0..PLACES).map(|place| place * PAGE);
-    let right = places.clone().all(|at| {
-        let wanted = if taken.contains(&at) { &bytes[page(at)] } else { &[0; PAGE as usize][..] };
-        scattered[page(at)] == *wanted
+    let copied: std::collections::HashSet<u64> = spans.iter().map(|span| span.from).collect();
+    let offsets = (0..SLOTS).map(|slot| slot * PAGE_BYTES);
+    let correct = offsets.clone().all(|offset| {
+        let expected = if copied.contains(&offset) { &bytes[page(offset)] } else { &[0; PAGE_BYTES as usize][..] };
+        scattered[page(offset)] == *expected
     });
-    check("and scattered again, every other page untouched", right)
+    check("scatter restores the pages and leaves all others untouched", correct)
 }
 
-fn refusals(gpu: &Gpu, stream: &Stream) -> Outcome<()> {
+fn check_invalid_arguments(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
     let (memory, other) = (DeviceMemory::new(gpu, 4096)?, DeviceMemory::new(gpu, 4096)?);
-    let copy = |from, to, len| stream.copy(End::Device(&memory), End::Device(&other), &[Span { from, to, len }]).err();
+    let copy = |from, to, len| stream.copy(BufferRef::Device(&memory), BufferRef::Device(&other), &[Span { from, to, len }]).err();
     let outside = [copy(4096, 0, 16), copy(0, 4080, 32), copy(u64::MAX - 15, 0, 32)];
-    check("a page outside its memory is refused", outside == [0; 3].map(|page| Some(CudaError::OutOfBounds { page })))?;
-    check("a crooked page is refused", copy(8, 0, 16) == Some(CudaError::Misaligned { page: 0 }))?;
+    check("out-of-bounds pages are rejected", outside == [0; 3].map(|page| Some(CudaError::OutOfBounds { page })))?;
+    check("misaligned pages are rejected", copy(8, 0, 16) == Some(CudaError::Misaligned { page: 0 }))?;
     let missing = Gpu::open(4096);
-    check("a GPU that is not there is missing", matches!(missing, Err(CudaError::Missing(_))))
+    check("opening a nonexistent GPU fails", matches!(missing, Err(CudaError::Unavailable(_))))
 }
 
-/// The memory of a copy whose fence and handles are dropped at once must stay until it is over.
-fn early_drop(gpu: &Gpu) -> Outcome<()> {
+/// Checks that a copy keeps its buffers alive after its fence and handles are dropped.
+fn check_early_drop(gpu: &Gpu) -> BenchResult<()> {
     let target = DeviceMemory::new(gpu, 64 << 20)?;
     let stream = Stream::new(gpu)?;
     for round in 0..16 {
         let source = DeviceMemory::new(gpu, 64 << 20)?;
         source.write(0, &pattern(1 << 20, round))?;
-        drop(stream.copy(End::Device(&source), End::Device(&target), &[Span { from: 0, to: 0, len: 64 << 20 }])?);
+        drop(stream.copy(BufferRef::Device(&source), BufferRef::Device(&target), &[Span { from: 0, to: 0, len: 64 << 20 }])?);
     }
     drop(stream);
     let mut read = vec![0; 1 << 20];
     target.read(0, &mut read)?;
-    check("memory dropped early stays until its copy is over", read == pattern(1 << 20, 15))
+    check("dropped buffers stay alive until the copy completes", read == pattern(1 << 20, 15))
 }

@@ -1,13 +1,13 @@
-//! From one GPU memory to another over a transport that knows nothing of GPUs: gathered, moved, verified, scattered.
+//! GPU-to-GPU transfer through host staging buffers: gather, transfer, verify, scatter.
 
 use std::time::Duration;
 use std::time::Instant;
 
 use starling_cuda::DeviceMemory;
-use starling_cuda::End;
+use starling_cuda::BufferRef;
 use starling_cuda::Gpu;
 use starling_cuda::Span;
-use starling_cuda::Staging;
+use starling_cuda::StagingPool;
 use starling_cuda::Stream;
 use starling_kv_transport::Batch;
 use starling_kv_transport::Checksums;
@@ -20,73 +20,72 @@ use starling_kv_transport::HostId;
 use starling_kv_transport::Page;
 use starling_kv_transport::TransportKind;
 
-use crate::workload::Outcome;
-use crate::workload::PATIENCE;
-use crate::workload::awaited;
-use crate::workload::back;
+use crate::workload::BenchResult;
+use crate::workload::GPU_TIMEOUT;
+use crate::workload::wait_for_fence;
+use crate::workload::reverse_spans;
 use crate::workload::check;
-use crate::workload::median;
+use crate::workload::median_time;
 use crate::workload::pattern;
-use crate::workload::rate;
-use crate::workload::scattered;
+use crate::workload::report_bandwidth;
+use crate::workload::gather_spans;
 
-const PAGE: u64 = 16 << 10;
+const PAGE_BYTES: u64 = 16 << 10;
 const PAGES: u64 = 2000;
-const BYTES: usize = (PAGE * PAGES) as usize;
+const BYTES: usize = (PAGE_BYTES * PAGES) as usize;
 
-/// One side: its GPU memory, its staging, its end of the data plane.
-struct Side {
+struct TransferPeer {
     memory: DeviceMemory,
-    staging: Staging,
+    staging: StagingPool,
     stream: Stream,
     fabric: Fabric,
 }
 
-impl Side {
-    fn new(gpu: &Gpu, id: u128) -> Outcome<Self> {
+impl TransferPeer {
+    fn new(gpu: &Gpu, id: u128) -> BenchResult<Self> {
         let mut config = FabricConfig::new(HostId(id), GrantToken(id.to_le_bytes()));
         config.listen = Some(([127, 0, 0, 1], 0).into());
-        let (staging, stream) = (Staging::new(gpu, BYTES)?, Stream::new(gpu)?);
+        let (staging, stream) = (StagingPool::new(gpu, BYTES)?, Stream::new(gpu)?);
         Ok(Self { memory: DeviceMemory::new(gpu, 2 * BYTES)?, staging, stream, fabric: Fabric::start(config)? })
     }
 }
 
-/// Over every transport that two hosts of one machine have.
-pub(crate) fn all(gpu: &Gpu) -> Outcome<()> {
+/// Measures the shared-memory and TCP transports.
+pub(crate) fn run(gpu: &Gpu) -> BenchResult<()> {
     for kind in [TransportKind::Shm, TransportKind::Tcp] {
-        over(gpu, kind)?;
+        measure_transport(gpu, kind)?;
     }
     Ok(())
 }
 
-fn over(gpu: &Gpu, kind: TransportKind) -> Outcome<()> {
-    let (giver, taker) = (Side::new(gpu, 1)?, Side::new(gpu, 2)?);
-    giver.memory.write(0, &pattern(2 * BYTES, 3))?;
-    let region = giver.fabric.register(giver.staging.region())?;
-    let peer = giver.fabric.describe(region, 0)?;
-    let session = taker.fabric.connect(&peer, kind)?;
-    let (out, into) = (giver.staging.lease(BYTES)?, taker.staging.lease(BYTES)?);
+fn measure_transport(gpu: &Gpu, kind: TransportKind) -> BenchResult<()> {
+    let (producer, consumer) = (TransferPeer::new(gpu, 1)?, TransferPeer::new(gpu, 2)?);
+    producer.memory.write(0, &pattern(2 * BYTES, 3))?;
+    let region = producer.fabric.register(producer.staging.region())?;
+    let peer = producer.fabric.describe(region, 0)?;
+    let session = consumer.fabric.connect(&peer, kind)?;
+    let (send_buffer, recv_buffer) = (producer.staging.allocate(BYTES)?, consumer.staging.allocate(BYTES)?);
     let token = GrantToken([99; 16]);
-    let (direction, ranges) = (Direction::Pull, std::iter::once(out.offset()..out.offset() + BYTES as u64).collect());
-    giver.fabric.grants().issue(Grant {
+    let (direction, ranges) = (Direction::Pull, std::iter::once(send_buffer.offset()..send_buffer.offset() + BYTES as u64).collect());
+    producer.fabric.grants().issue(Grant {
         token,
         direction,
         region,
         ranges,
         expires: Instant::now() + Duration::from_secs(600),
     })?;
-    let spans = scattered(PAGES, PAGE, 2 * PAGES);
-    let page = |span: &Span| Page { local: into.offset() + span.to, remote: out.offset() + span.to, len: PAGE as u32 };
+    let spans = gather_spans(PAGES, PAGE_BYTES, 2 * PAGES);
+    let page = |span: &Span| Page { local: recv_buffer.offset() + span.to, remote: send_buffer.offset() + span.to, len: PAGE_BYTES as u32 };
     let pages: Vec<Page> = spans.iter().map(page).collect();
-    let took = median(|| {
-        let sums = giver.stream.sums(End::Device(&giver.memory), &spans)?;
-        awaited(&giver.stream.copy(End::Device(&giver.memory), End::Staged(&out), &spans)?)?;
-        let sums = sums.wait(PATIENCE)?.ok_or("no sums in time")?;
-        let batch = Batch::new(direction, taker.staging.region(), peer.region, pages.clone(), token);
-        session.post(batch.with_checksums(Checksums::Pages(sums))).wait()?;
-        awaited(&taker.stream.copy(End::Staged(&into), End::Device(&taker.memory), &back(&spans))?)
+    let elapsed = median_time(|| {
+        let checksums = producer.stream.checksums(BufferRef::Device(&producer.memory), &spans)?;
+        wait_for_fence(&producer.stream.copy(BufferRef::Device(&producer.memory), BufferRef::Staged(&send_buffer), &spans)?)?;
+        let checksums = checksums.wait(GPU_TIMEOUT)?.ok_or("checksums timed out")?;
+        let batch = Batch::new(direction, consumer.staging.region(), peer.region, pages.clone(), token);
+        session.submit(batch.with_checksums(Checksums::Pages(checksums))).wait()?;
+        wait_for_fence(&consumer.stream.copy(BufferRef::Staged(&recv_buffer), BufferRef::Device(&consumer.memory), &reverse_spans(&spans))?)
     })?;
-    rate(&format!("GPU to GPU over {kind:?}, 2,000 pages of 16 KiB, verified"), BYTES as u64, took);
-    let sums = |side: &Side| side.stream.sums(End::Device(&side.memory), &spans)?.wait(PATIENCE);
-    check(&format!("they arrived over {kind:?}"), sums(&giver)? == sums(&taker)?)
+    report_bandwidth(&format!("GPU to GPU over {kind:?}, 2,000 pages of 16 KiB, verified"), BYTES as u64, elapsed);
+    let checksums = |peer: &TransferPeer| peer.stream.checksums(BufferRef::Device(&peer.memory), &spans)?.wait(GPU_TIMEOUT);
+    check(&format!("checksums match after transfer over {kind:?}"), checksums(&producer)? == checksums(&consumer)?)
 }

@@ -1,9 +1,9 @@
-//! Checks KV blocks in GPU memory and measures how fast they move: `cargo run --release -p starling-gpu-check`.
+//! Correctness checks and bandwidth benchmarks for KV blocks in GPU memory:
+//! `cargo run --release -p starling-gpu-check`.
 //!
-//! Prints one line a check and a table of rates beside plain copies of the driver in the same run; ends with 0 when all
-//! checks hold, and when there is no GPU, which it says. Under 4 minutes. Seed, sizes and rounds are fixed and printed.
+//! Runs in under 4 minutes with a fixed seed. Exits with 0 if all checks pass or no GPU is present.
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "a program whose output is its result")]
+#![allow(clippy::print_stdout, reason = "benchmarks print their results")]
 
 mod checks;
 mod ipc;
@@ -15,14 +15,14 @@ use std::process::ExitCode;
 
 use starling_cuda::CudaError;
 use starling_cuda::Gpu;
-use workload::Outcome;
+use workload::BenchResult;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        [] => everything(),
+        [] => run_all(),
         ["compile"] => starling_cuda::compile().map(|ptx| print!("{ptx}")).map_err(Into::into),
-        ["peer", ticket, pages] => ipc::child(ticket, pages),
+        ["peer", ipc_handle, pages] => ipc::run_child(ipc_handle, pages),
         _ => Err("usage: starling-gpu-check [compile]".into()),
     };
     match outcome {
@@ -34,20 +34,20 @@ fn main() -> ExitCode {
     }
 }
 
-fn everything() -> Outcome<()> {
+fn run_all() -> BenchResult<()> {
     let gpu = match Gpu::open(0) {
-        Err(CudaError::Missing(why)) => {
-            println!("no GPU: {why}; nothing was checked");
+        Err(CudaError::Unavailable(reason)) => {
+            println!("no GPU: {reason}; nothing was checked");
             return Ok(());
         }
         opened => opened?,
     };
-    let (free, total) = gpu.memory()?;
+    let (free, total) = gpu.memory_info()?;
     println!("{}, {:.1} of {:.1} GiB free; seed {}", gpu.name(), workload::gib(free), workload::gib(total), workload::SEED);
-    checks::all(&gpu)?;
-    bandwidth::all(&gpu)?;
-    host_staging::all(&gpu)?;
-    ipc::parent(&gpu)?;
-    println!("all checks hold");
+    checks::run(&gpu)?;
+    bandwidth::run(&gpu)?;
+    host_staging::run(&gpu)?;
+    ipc::run_parent(&gpu)?;
+    println!("all checks passed");
     Ok(())
 }

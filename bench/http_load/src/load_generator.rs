@@ -1,7 +1,7 @@
-//! Asks a gateway from many connections, as fast as it answers or at a fixed rate.
+//! HTTP load generator with closed-loop and fixed-rate modes.
 //!
-//! At a fixed rate a request that has to wait for a free connection counts that wait: a slow gateway must not slow its
-//! own measurement.
+//! At a fixed rate, latency includes the wait for a free connection, which avoids coordinated
+//! omission.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -21,144 +21,141 @@ use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::task::LocalSet;
 
-use crate::Failure;
-use crate::flag;
-use crate::prompts::Prompts;
-use crate::prompts::Wanted;
+use crate::BoxError;
+use crate::parse_flag;
+use crate::prompts::PromptGenerator;
+use crate::prompts::RequestSpec;
 
-/// What to do, from the command line.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct LoadConfig {
     connections: usize,
-    /// The end, whichever comes first.
+    /// The run ends after this time or after `max_requests`, whichever comes first.
     seconds: f64,
-    requests: usize,
-    /// Requests a second; 0 for as many as are answered.
+    max_requests: usize,
+    /// Requests per second, or 0 for a closed loop.
     rate: f64,
-    /// Prompts used in turns; 0 for a new one each time.
-    distinct: usize,
+    /// Number of prompts to cycle through, or 0 to make every prompt unique.
+    distinct_prompts: usize,
     seed: u64,
-    text: String,
-    wanted: Wanted,
+    text_path: String,
+    request_spec: RequestSpec,
 }
 
-impl Plan {
-    pub(crate) fn read(words: &[String]) -> Result<Self, Failure> {
+impl LoadConfig {
+    pub(crate) fn from_args(args: &[String]) -> Result<Self, BoxError> {
         Ok(Self {
-            connections: flag(words, "--connections", 64)?,
-            seconds: flag(words, "--seconds", 5.0)?,
-            requests: flag(words, "--requests", usize::MAX)?,
-            rate: flag(words, "--rate", 0.0)?,
-            distinct: flag(words, "--distinct", 0)?,
-            seed: flag(words, "--seed", 1)?,
-            text: flag(words, "--text", "README.md".to_owned())?,
-            wanted: Wanted {
-                model: flag(words, "--model", "mock".to_owned())?,
-                words: flag(words, "--words", 200)?,
-                tokens: flag(words, "--tokens", 4)?,
-                stream: words.iter().any(|word| word == "--stream"),
+            connections: parse_flag(args, "--connections", 64)?,
+            seconds: parse_flag(args, "--seconds", 5.0)?,
+            max_requests: parse_flag(args, "--requests", usize::MAX)?,
+            rate: parse_flag(args, "--rate", 0.0)?,
+            distinct_prompts: parse_flag(args, "--distinct", 0)?,
+            seed: parse_flag(args, "--seed", 1)?,
+            text_path: parse_flag(args, "--text", "README.md".to_owned())?,
+            request_spec: RequestSpec {
+                model: parse_flag(args, "--model", "mock".to_owned())?,
+                prompt_words: parse_flag(args, "--words", 200)?,
+                max_tokens: parse_flag(args, "--tokens", 4)?,
+                stream: args.iter().any(|arg| arg == "--stream"),
             },
         })
     }
 }
 
-/// What all connections share.
-struct Run {
+/// State shared by all connections.
+struct LoadGenerator {
     address: SocketAddr,
-    began: Instant,
-    until: Instant,
-    requests: usize,
+    start: Instant,
+    deadline: Instant,
+    max_requests: usize,
     rate: f64,
     tokens: usize,
-    prompts: RefCell<Prompts>,
-    /// Bodies used in turns.
+    prompts: RefCell<PromptGenerator>,
+    /// Pregenerated request bodies, used round-robin.
     pool: Vec<Bytes>,
-    asked: RefCell<usize>,
-    seen: RefCell<Seen>,
+    issued: RefCell<usize>,
+    stats: RefCell<LoadStats>,
 }
 
-/// What came back.
 #[derive(Default)]
-struct Seen {
+struct LoadStats {
     events: usize,
     failed: usize,
-    /// What one of the failures said.
-    failure: Option<String>,
-    first_ms: Vec<f64>,
-    whole_ms: Vec<f64>,
+    first_error: Option<String>,
+    ttfb_ms: Vec<f64>,
+    latency_ms: Vec<f64>,
 }
 
-/// Asks as planned and prints what came of it.
-pub(crate) async fn ask(address: SocketAddr, plan: &Plan) -> Result<(), Failure> {
-    let mut prompts = Prompts::new(&plan.text, plan.seed, plan.wanted.clone())?;
-    let pool = (0..plan.distinct).map(|_| prompts.next().into()).collect();
-    let began = Instant::now();
-    let run = Rc::new(Run {
+/// Generates the load and prints the results as JSON.
+pub(crate) async fn run(address: SocketAddr, config: &LoadConfig) -> Result<(), BoxError> {
+    let mut prompts = PromptGenerator::new(&config.text_path, config.seed, config.request_spec.clone())?;
+    let pool = (0..config.distinct_prompts).map(|_| prompts.next_body().into()).collect();
+    let start = Instant::now();
+    let generator = Rc::new(LoadGenerator {
         address,
-        began,
-        until: began + Duration::from_secs_f64(plan.seconds),
-        requests: plan.requests,
-        rate: plan.rate,
-        tokens: plan.wanted.tokens,
+        start,
+        deadline: start + Duration::from_secs_f64(config.seconds),
+        max_requests: config.max_requests,
+        rate: config.rate,
+        tokens: config.request_spec.max_tokens,
         prompts: RefCell::new(prompts),
         pool,
-        asked: RefCell::default(),
-        seen: RefCell::default(),
+        issued: RefCell::default(),
+        stats: RefCell::default(),
     });
     let tasks = LocalSet::new();
-    (0..plan.connections).for_each(|_| drop(tasks.spawn_local(run.clone().connection())));
+    (0..config.connections).for_each(|_| drop(tasks.spawn_local(generator.clone().run_connection())));
     tasks.await;
-    run.print();
+    generator.print_report();
     Ok(())
 }
 
-impl Run {
-    /// Asks until the time is over. A connection that breaks is opened anew.
-    async fn connection(self: Rc<Self>) {
-        let mut open = None;
-        while let Some((body, due)) = self.next().await {
-            if let Err(error) = self.one(&mut open, body, due).await {
-                open = None;
-                let mut seen = self.seen.borrow_mut();
-                seen.failed += 1;
-                seen.failure.get_or_insert_with(|| error.to_string());
+impl LoadGenerator {
+    /// Sends requests until the run ends, reconnecting after errors.
+    async fn run_connection(self: Rc<Self>) {
+        let mut cached_sender = None;
+        while let Some((body, due)) = self.next_request().await {
+            if let Err(error) = self.send_request(&mut cached_sender, body, due).await {
+                cached_sender = None;
+                let mut stats = self.stats.borrow_mut();
+                stats.failed += 1;
+                stats.first_error.get_or_insert_with(|| error.to_string());
             }
         }
     }
 
-    /// The next request and since when it counts, at its time.
-    async fn next(&self) -> Option<(Bytes, Instant)> {
-        let at = self.asked.replace_with(|asked| *asked + 1);
+    /// Waits until the next request is due. Returns its body and the start time for its latency.
+    async fn next_request(&self) -> Option<(Bytes, Instant)> {
+        let index = self.issued.replace_with(|issued| *issued + 1);
         let mut due = Instant::now();
         if self.rate > 0.0 {
-            let planned = self.began + Duration::from_secs_f64(at as f64 / self.rate);
-            let late = planned < due;
-            if planned >= self.until {
+            let scheduled = self.start + Duration::from_secs_f64(index as f64 / self.rate);
+            let late = scheduled < due;
+            if scheduled >= self.deadline {
                 return None;
             }
-            tokio::time::sleep_until(planned.into()).await;
-            // A timer's own delay is not the gateway's.
-            due = if late { planned } else { Instant::now() };
+            tokio::time::sleep_until(scheduled.into()).await;
+            // Exclude timer jitter from the latency.
+            due = if late { scheduled } else { Instant::now() };
         }
-        if at >= self.requests || due >= self.until {
+        if index >= self.max_requests || due >= self.deadline {
             return None;
         }
         let body = match self.pool.len() {
-            0 => self.prompts.borrow_mut().next().into(),
-            len => self.pool[at % len].clone(),
+            0 => self.prompts.borrow_mut().next_body().into(),
+            len => self.pool[index % len].clone(),
         };
         Some((body, if self.rate > 0.0 { due } else { Instant::now() }))
     }
 
-    async fn one(&self, open: &mut Option<SendRequest<Full<Bytes>>>, body: Bytes, due: Instant) -> Result<(), Failure> {
-        if open.as_ref().is_none_or(SendRequest::is_closed) {
+    async fn send_request(&self, cached_sender: &mut Option<SendRequest<Full<Bytes>>>, body: Bytes, due: Instant) -> Result<(), BoxError> {
+        if cached_sender.as_ref().is_none_or(SendRequest::is_closed) {
             let socket = TcpStream::connect(self.address).await?;
             socket.set_nodelay(true)?;
             let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
             tokio::task::spawn_local(connection);
-            *open = Some(sender);
+            *cached_sender = Some(sender);
         }
-        let Some(sender) = open else { return Err("no connection".into()) };
+        let Some(sender) = cached_sender else { return Err("no connection".into()) };
         sender.ready().await?;
         let request = Request::post("/v1/chat/completions")
             .header(HOST, "gateway")
@@ -167,41 +164,41 @@ impl Run {
         let response = sender.send_request(request).await?;
         let status = response.status();
         let mut body = response.into_body();
-        let (mut first, mut events, mut last) = (None, 0, Bytes::new());
+        let (mut first_byte_at, mut events, mut last_chunk) = (None, 0, Bytes::new());
         while let Some(frame) = body.frame().await {
             if let Ok(data) = frame?.into_data() {
-                first.get_or_insert_with(Instant::now);
-                events += data.windows(6).filter(|six| six == b"data: ").count();
-                last = data;
+                first_byte_at.get_or_insert_with(Instant::now);
+                events += data.windows(6).filter(|window| window == b"data: ").count();
+                last_chunk = data;
             }
         }
         if !status.is_success() {
-            return Err(format!("{status}: {}", String::from_utf8_lossy(&last)).into());
+            return Err(format!("{status}: {}", String::from_utf8_lossy(&last_chunk)).into());
         }
-        let ms = |at: Instant| at.duration_since(due).as_secs_f64() * 1e3;
-        let mut seen = self.seen.borrow_mut();
-        seen.events += events;
-        seen.first_ms.extend(first.map(ms));
-        seen.whole_ms.push(ms(Instant::now()));
+        let ms = |instant: Instant| instant.duration_since(due).as_secs_f64() * 1e3;
+        let mut stats = self.stats.borrow_mut();
+        stats.events += events;
+        stats.ttfb_ms.extend(first_byte_at.map(ms));
+        stats.latency_ms.push(ms(Instant::now()));
         Ok(())
     }
 
-    fn print(&self) {
-        let mut seen = self.seen.take();
-        let seconds = self.began.elapsed().as_secs_f64();
-        let answered = seen.whole_ms.len();
+    fn print_report(&self) {
+        let mut stats = self.stats.take();
+        let seconds = self.start.elapsed().as_secs_f64();
+        let completed = stats.latency_ms.len();
         let line = json!({
-            "requests": answered,
-            "failed": seen.failed,
-            "failure": seen.failure,
+            "requests": completed,
+            "failed": stats.failed,
+            "failure": stats.first_error,
             "seconds": seconds,
-            "requests_s": answered as f64 / seconds,
-            "tokens_s": (answered * self.tokens) as f64 / seconds,
-            "events_each": seen.events as f64 / answered.max(1) as f64,
-            "first_ms": quantiles(&mut seen.first_ms),
-            "whole_ms": quantiles(&mut seen.whole_ms),
+            "requests_s": completed as f64 / seconds,
+            "tokens_s": (completed * self.tokens) as f64 / seconds,
+            "events_each": stats.events as f64 / completed.max(1) as f64,
+            "first_ms": quantiles(&mut stats.ttfb_ms),
+            "whole_ms": quantiles(&mut stats.latency_ms),
         });
-        #[allow(clippy::print_stdout, reason = "the result of the program")]
+        #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
         {
             println!("{line}");
         }
@@ -211,6 +208,6 @@ impl Run {
 /// The median and the 99th percentile.
 fn quantiles(values: &mut [f64]) -> [f64; 2] {
     values.sort_by(f64::total_cmp);
-    let at = |share: f64| values.get((values.len() as f64 * share) as usize).copied().unwrap_or(f64::NAN);
-    [at(0.5), at(0.99)]
+    let value_at = |quantile: f64| values.get((values.len() as f64 * quantile) as usize).copied().unwrap_or(f64::NAN);
+    [value_at(0.5), value_at(0.99)]
 }

@@ -1,9 +1,9 @@
-//! The two ends of a gateway that is measured: who asks it, and the servers that stand behind it.
+//! Load generator and mock backend for the gateway benchmarks in `bench/gateways.py`.
 //!
 //! `http-load load ADDRESS [FLAGS]` | `http-load serve ADDRESS [--step-ms N]`
 //!
-//! `load` prints one line of JSON. `bench/gateways.py` runs both beside gateways and reads what those cost.
-//! Everything runs on one thread, so that the core beside the gateway is enough for it.
+//! `load` prints one line of JSON. Both modes are single-threaded, so they need only one spare
+//! core.
 #![forbid(unsafe_code)]
 
 mod mock_server;
@@ -12,23 +12,22 @@ mod prompts;
 
 use std::str::FromStr;
 
-/// Anything that went wrong ends the measurement.
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-fn main() -> Result<(), Failure> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
+fn main() -> Result<(), BoxError> {
+    let args: Vec<String> = std::env::args().skip(1).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let address = words.get(1).ok_or("an address is missing: HOST:PORT")?.parse()?;
-    match words[0].as_str() {
-        "load" => runtime.block_on(load_generator::ask(address, &load_generator::Plan::read(&words)?)),
-        "serve" => runtime.block_on(mock_server::serve(address, flag(&words, "--step-ms", 0)?)),
+    let address = args.get(1).ok_or("missing address: expected HOST:PORT")?.parse()?;
+    match args[0].as_str() {
+        "load" => runtime.block_on(load_generator::run(address, &load_generator::LoadConfig::from_args(&args)?)),
+        "serve" => runtime.block_on(mock_server::serve(address, parse_flag(&args, "--step-ms", 0)?)),
         _ => Err("http-load load|serve ADDRESS".into()),
     }
 }
 
-/// The value after `name`, or `usual`.
-fn flag<T: FromStr>(words: &[String], name: &str, usual: T) -> Result<T, Failure> {
-    let Some(at) = words.iter().position(|word| word == name) else { return Ok(usual) };
-    let value = words.get(at + 1).ok_or_else(|| format!("{name} needs a value"))?;
-    value.parse().map_err(|_| format!("{name} cannot be {value:?}").into())
+/// Parses the value of the flag `name`, or returns `default` if it is absent.
+fn parse_flag<T: FromStr>(args: &[String], name: &str, default: T) -> Result<T, BoxError> {
+    let Some(index) = args.iter().position(|arg| arg == name) else { return Ok(default) };
+    let value = args.get(index + 1).ok_or_else(|| format!("{name} needs a value"))?;
+    value.parse().map_err(|_| format!("invalid value {value:?} for {name}").into())
 }

@@ -1,7 +1,7 @@
-//! A server with the OpenAI API that computes nothing: what stands behind gateways that speak HTTP to their workers.
+//! Mock OpenAI-compatible backend for gateways that reach their workers over HTTP.
 //!
-//! A stream gets one event a token, each in a write of its own, as from an engine that steps; without `--step-ms` steps
-//! take no time. All else that routers ask of a worker gets an empty object.
+//! Streams one SSE event per token, each in a separate write, paced by `--step-ms`. Other routes
+//! return static metadata.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -28,89 +28,88 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 use tokio::time::Sleep;
 
-use crate::Failure;
+use crate::BoxError;
 
-type Answer = Response<Either<Full<Bytes>, Steps>>;
+type MockResponse = Response<Either<Full<Bytes>, TokenStream>>;
 
 /// Serves until it is killed.
-pub(crate) async fn serve(address: SocketAddr, step_ms: u64) -> Result<(), Failure> {
+pub(crate) async fn serve(address: SocketAddr, step_ms: u64) -> Result<(), BoxError> {
     let listener = TcpListener::bind(address).await?;
-    let clock = Clock { began: Instant::now(), step: Duration::from_millis(step_ms) };
+    let clock = StepClock { start: Instant::now(), step: Duration::from_millis(step_ms) };
     let accepting = async {
         loop {
             let (socket, _) = listener.accept().await?;
             socket.set_nodelay(true)?;
-            let service = service_fn(move |request| answer(request, clock));
+            let service = service_fn(move |request| handle_request(request, clock));
             let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(socket), service);
-            // A client that leaves is no fault.
+            // Ignore client disconnects.
             tokio::task::spawn_local(async { served.await.ok() });
         }
     };
     LocalSet::new().run_until(accepting).await
 }
 
-/// When the engine steps: the same moments for all streams, as in a batch.
+/// Simulated engine steps, synchronized across streams as in a batch.
 #[derive(Debug, Clone, Copy)]
-struct Clock {
-    began: Instant,
+struct StepClock {
+    start: Instant,
     step: Duration,
 }
 
-impl Clock {
-    fn next(&self) -> Instant {
-        let steps = self.began.elapsed().as_nanos() / self.step.as_nanos().max(1) + 1;
-        self.began + self.step * u32::try_from(steps).unwrap_or(u32::MAX)
+impl StepClock {
+    fn next_step(&self) -> Instant {
+        let steps = self.start.elapsed().as_nanos() / self.step.as_nanos().max(1) + 1;
+        self.start + self.step * u32::try_from(steps).unwrap_or(u32::MAX)
     }
 }
 
-async fn answer(request: Request<Incoming>, clock: Clock) -> Result<Answer, hyper::Error> {
+async fn handle_request(request: Request<Incoming>, clock: StepClock) -> Result<MockResponse, hyper::Error> {
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await?.to_bytes();
-    let document = |value: Value| Response::new(Either::Left(Full::new(value.to_string().into())));
+    let json_response = |value: Value| Response::new(Either::Left(Full::new(value.to_string().into())));
     if !path.ends_with("/completions") {
         let model = json!({"id": "mock", "object": "model", "owned_by": "mock", "max_model_len": 32_768});
-        return Ok(document(match path.as_str() {
+        return Ok(json_response(match path.as_str() {
             "/v1/models" => json!({"object": "list", "data": [model]}),
             _ => json!({"model_path": "mock", "served_model_name": "mock", "status": "ok"}),
         }));
     }
-    let asked: Value = serde_json::from_slice(&body).unwrap_or_default();
-    // Some routers write the newer name.
-    let tokens = ["max_tokens", "max_completion_tokens"].iter().find_map(|name| asked[name].as_u64());
+    let params: Value = serde_json::from_slice(&body).unwrap_or_default();
+    // Some routers rewrite `max_tokens` to `max_completion_tokens`.
+    let tokens = ["max_tokens", "max_completion_tokens"].iter().find_map(|name| params[name].as_u64());
     let tokens = tokens.unwrap_or(16) as usize;
-    let mut response = if asked["stream"] == true {
-        Response::new(Either::Right(Steps::new(tokens, clock)))
+    let mut response = if params["stream"] == true {
+        Response::new(Either::Right(TokenStream::new(tokens, clock)))
     } else {
         let message = json!({"role": "assistant", "content": " word".repeat(tokens)});
         let choice = json!({"index": 0, "message": message, "logprobs": null, "finish_reason": "length"});
         let usage = json!({"prompt_tokens": 1, "completion_tokens": tokens, "total_tokens": tokens + 1});
-        document(json!({"id": "chatcmpl-mock", "object": "chat.completion", "created": 1_700_000_000, "model": "mock",
+        json_response(json!({"id": "chatcmpl-mock", "object": "chat.completion", "created": 1_700_000_000, "model": "mock",
             "choices": [choice], "usage": usage}))
     };
-    let kind = if asked["stream"] == true { "text/event-stream" } else { "application/json" };
-    response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(kind));
+    let content_type = if params["stream"] == true { "text/event-stream" } else { "application/json" };
+    response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(content_type));
     Ok(response)
 }
 
-/// The events of one answer.
+/// The SSE body of one response.
 #[derive(Debug)]
-struct Steps {
-    left: usize,
-    clock: Clock,
-    /// The next step, when steps take time.
-    due: Option<Pin<Box<Sleep>>>,
-    /// Something was handed over since the last pause.
-    wrote: bool,
+struct TokenStream {
+    remaining: usize,
+    clock: StepClock,
+    /// `None` if the stream is unpaced.
+    step_timer: Option<Pin<Box<Sleep>>>,
+    needs_flush: bool,
 }
 
-impl Steps {
-    fn new(tokens: usize, clock: Clock) -> Self {
-        let due = (!clock.step.is_zero()).then(|| Box::pin(tokio::time::sleep_until(clock.next())));
-        Self { left: tokens + 1, clock, due, wrote: false }
+impl TokenStream {
+    fn new(tokens: usize, clock: StepClock) -> Self {
+        let step_timer = (!clock.step.is_zero()).then(|| Box::pin(tokio::time::sleep_until(clock.next_step())));
+        Self { remaining: tokens + 1, clock, step_timer, needs_flush: false }
     }
 }
 
-impl hyper::body::Body for Steps {
+impl hyper::body::Body for TokenStream {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -123,20 +122,20 @@ impl hyper::body::Body for Steps {
             b"data: {\"id\":\"chatcmpl-mock\",\"object\":\"chat.completion.chunk\",\"created\":1700000000,\
             \"model\":\"mock\",\"choices\":[{\"index\":0,\"delta\":{},\"logprobs\":null,\
             \"finish_reason\":\"length\"}]}\n\ndata: [DONE]\n\n";
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Poll::Ready(None);
         }
         let clock = self.clock;
-        if let Some(due) = &mut self.due {
-            std::task::ready!(due.as_mut().poll(cx));
-            due.as_mut().reset(clock.next());
-        } else if std::mem::take(&mut self.wrote) {
-            // The server writes what it has when the body pauses.
+        if let Some(step_timer) = &mut self.step_timer {
+            std::task::ready!(step_timer.as_mut().poll(cx));
+            step_timer.as_mut().reset(clock.next_step());
+        } else if std::mem::take(&mut self.needs_flush) {
+            // hyper flushes when the body returns `Pending`.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        self.wrote = true;
-        self.left -= 1;
-        Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(if self.left == 0 { END } else { EVENT })))))
+        self.needs_flush = true;
+        self.remaining -= 1;
+        Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(if self.remaining == 0 { END } else { EVENT })))))
     }
 }

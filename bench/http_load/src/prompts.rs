@@ -1,64 +1,63 @@
-//! Request bodies made of English words.
+//! Generates chat requests from English text.
 //!
-//! Every twentieth word is made up and new, as names and slips are in what people write: a gateway that remembers words
-//! must not know them all.
+//! Every twentieth word is random, like names and typos in real prompts, so that a tokenizer cache
+//! cannot hit on all of them.
 
 use serde_json::json;
 
-use crate::Failure;
+use crate::BoxError;
 
-/// One word in so many is made up.
-const NEW_EVERY: usize = 20;
+const RANDOM_WORD_INTERVAL: usize = 20;
 
-/// What every request asks for.
+/// Parameters shared by all requests.
 #[derive(Debug, Clone)]
-pub(crate) struct Wanted {
+pub(crate) struct RequestSpec {
     pub(crate) model: String,
-    pub(crate) words: usize,
-    pub(crate) tokens: usize,
+    pub(crate) prompt_words: usize,
+    pub(crate) max_tokens: usize,
     pub(crate) stream: bool,
 }
 
-/// Makes bodies, the same ones in every run with the same seed.
+/// Generates request bodies deterministically from a seed.
 #[derive(Debug)]
-pub(crate) struct Prompts {
-    known: Vec<String>,
-    state: u64,
-    wanted: Wanted,
+pub(crate) struct PromptGenerator {
+    vocabulary: Vec<String>,
+    rng_state: u64,
+    spec: RequestSpec,
 }
 
-impl Prompts {
-    /// Words are the plain ones of a text file.
-    pub(crate) fn new(file: &str, seed: u64, wanted: Wanted) -> Result<Self, Failure> {
+impl PromptGenerator {
+    /// Builds the vocabulary from the alphabetic words in `file`.
+    pub(crate) fn new(file: &str, seed: u64, spec: RequestSpec) -> Result<Self, BoxError> {
         let text = std::fs::read_to_string(file).map_err(|error| format!("--text {file}: {error}"))?;
-        let plain =
+        let is_alphabetic =
             |word: &&str| word.trim_end_matches(['.', ',', ';', ':']).bytes().all(|byte| byte.is_ascii_alphabetic());
-        let known: Vec<String> = text.split_whitespace().filter(plain).map(str::to_owned).collect();
-        if known.is_empty() { Err("--text has no words".into()) } else { Ok(Self { known, state: seed, wanted }) }
+        let vocabulary: Vec<String> = text.split_whitespace().filter(is_alphabetic).map(str::to_owned).collect();
+        if vocabulary.is_empty() { Err("--text has no words".into()) } else { Ok(Self { vocabulary, rng_state: seed, spec }) }
     }
 
-    /// The body of one request whose prompt was not there before.
-    pub(crate) fn next(&mut self) -> Vec<u8> {
-        let mut prompt = String::with_capacity(self.wanted.words * 8);
-        for at in 0..self.wanted.words {
-            if at % NEW_EVERY == 0 {
-                (0..6).for_each(|_| prompt.push(char::from(b'a' + self.below(26) as u8)));
+    /// Returns a request body with a new random prompt.
+    pub(crate) fn next_body(&mut self) -> Vec<u8> {
+        let mut prompt = String::with_capacity(self.spec.prompt_words * 8);
+        for position in 0..self.spec.prompt_words {
+            if position % RANDOM_WORD_INTERVAL == 0 {
+                (0..6).for_each(|_| prompt.push(char::from(b'a' + self.next_below(26) as u8)));
             } else {
-                let word = self.below(self.known.len());
-                prompt.push_str(&self.known[word]);
+                let word = self.next_below(self.vocabulary.len());
+                prompt.push_str(&self.vocabulary[word]);
             }
             prompt.push(' ');
         }
-        let Wanted { model, tokens, stream, .. } = &self.wanted;
+        let RequestSpec { model, max_tokens, stream, .. } = &self.spec;
         let messages = json!([{"role": "user", "content": prompt}]);
         let body =
-            json!({"model": model, "messages": messages, "max_tokens": tokens, "stream": stream, "ignore_eos": true});
+            json!({"model": model, "messages": messages, "max_tokens": max_tokens, "stream": stream, "ignore_eos": true});
         body.to_string().into_bytes()
     }
 
-    fn below(&mut self, bound: usize) -> usize {
-        // A linear congruence is random enough for words.
-        self.state = self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.state >> 33) as usize % bound
+    fn next_below(&mut self, bound: usize) -> usize {
+        // Linear congruential generator.
+        self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.rng_state >> 33) as usize % bound
     }
 }

@@ -1,12 +1,10 @@
-//! What every benchmark of this crate needs: what it ran on, and medians.
-//!
-//! Called by the programs in `src/bin`. Every figure they print comes with the machine, the seed and the commit.
+//! Microbenchmarks and their shared helpers for run metadata, statistics and argument parsing.
 
 pub mod prefix_index;
 #[allow(
     clippy::print_stdout,
     clippy::disallowed_methods,
-    reason = "a benchmark prints its figures, and its tasks end with their process"
+    reason = "benchmarks print their results, and their tasks end with the process"
 )]
 pub mod links;
 pub mod worker_selection;
@@ -15,41 +13,41 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde::Serialize;
-use starling_backend_cpu::Activations;
-use starling_hub::HubFolder;
+use starling_backend_cpu::ActivationPrecision;
+use starling_hub::RepoCache;
 
-/// Where and of what a figure was taken.
+/// The environment in which a benchmark ran.
 #[derive(Debug, Clone, Serialize)]
-pub struct Setting {
-    /// The CPU's name and the number of its cores.
+pub struct RunMetadata {
+    /// CPU model and core count.
     pub machine: String,
-    /// Processes that wanted a core in the last minute: above the number of cores, figures are too low.
+    /// One-minute load average. Results are unreliable if it exceeds the core count.
     pub load: String,
     /// The commit, with `+` when the working tree differs from it.
     pub commit: String,
-    /// Where made-up prompts come from.
+    /// Seed for synthetic prompts.
     pub seed: u64,
-    /// Threads that compute.
+    /// Number of compute threads.
     pub threads: usize,
-    /// Inner loops in use.
+    /// Name of the selected CPU kernels.
     pub kernels: String,
 }
 
-impl Setting {
-    /// Looks around.
+impl RunMetadata {
+    /// Reads the machine details and the current commit.
     #[must_use]
-    pub fn here(seed: u64, threads: usize, kernels: &str) -> Self {
+    pub fn capture(seed: u64, threads: usize, kernels: &str) -> Self {
         let cpu = read("/proc/cpuinfo");
         let name = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown CPU");
         let name = name.trim_start_matches(['\t', ':', ' ']);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let load = read("/proc/loadavg").split(' ').next().unwrap_or("").to_owned();
-        let changed = git(&["status", "--porcelain", "--untracked-files=no"]).is_some_and(|text| !text.is_empty());
+        let dirty = git(&["status", "--porcelain", "--untracked-files=no"]).is_some_and(|text| !text.is_empty());
         let commit = git(&["rev-parse", "--short", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
         Self {
             machine: format!("{name}, {cores} cores"),
             load,
-            commit: format!("{commit}{}", if changed { "+" } else { "" }),
+            commit: format!("{commit}{}", if dirty { "+" } else { "" }),
             seed,
             threads,
             kernels: kernels.to_owned(),
@@ -66,7 +64,7 @@ fn git(arguments: &[&str]) -> Option<String> {
     String::from_utf8(output.stdout).ok().map(|text| text.trim().to_owned())
 }
 
-/// The middle value; the mean of the two in the middle of an even number; 0 of none.
+/// Returns the median, or 0 for an empty slice.
 #[must_use]
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
@@ -78,64 +76,63 @@ pub fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// CPU seconds this process has used, all threads together; 0 where the system does not say.
+/// Returns the CPU time of all threads of this process in seconds, or 0 if unavailable.
 #[must_use]
 pub fn cpu_seconds() -> f64 {
-    /// Ticks per second that Linux reports in, fixed by its interface.
-    const TICKS: f64 = 100.0;
+    /// `USER_HZ`, fixed by the Linux ABI.
+    const TICKS_PER_SECOND: f64 = 100.0;
     let stat = read("/proc/self/stat");
-    // Fields are counted after the program's name, which may hold anything.
+    // Skip the command name, which may contain spaces and parentheses.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<f64>().ok()).unwrap_or(0.0);
-    (ticks(11) + ticks(12)) / TICKS
+    (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
 
-/// A fixed sequence of numbers: made-up prompts are the same in every run.
+/// Linear congruential generator for reproducible prompts.
 #[derive(Debug, Clone)]
-pub struct Seeded(u64);
+pub struct SeededRng(u64);
 
-impl Seeded {
-    /// Starts at `seed`.
+impl SeededRng {
+    /// Creates a generator from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A number below `bound`.
-    pub fn below(&mut self, bound: u32) -> u32 {
-        // A linear congruence is random enough for token ids.
+    /// Returns a number in `0..bound`.
+    pub fn next_below(&mut self, bound: u32) -> u32 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((self.0 >> 33) % u64::from(bound.max(1))) as u32
     }
 }
 
-/// The value after `name` on the command line, parsed; `fallback` when it is absent.
+/// Parses the value of the flag `name`, or returns `default` if it is absent.
 ///
 /// # Errors
-/// Says which argument is not what it should be.
-pub fn argument<T: std::str::FromStr>(arguments: &[String], name: &str, fallback: T) -> Result<T, String> {
-    let Some(at) = arguments.iter().position(|argument| argument == name) else { return Ok(fallback) };
-    let value = arguments.get(at + 1).ok_or_else(|| format!("{name} needs a value"))?;
-    value.parse().map_err(|_| format!("{name} cannot be {value:?}"))
+/// Fails if the value is missing or invalid.
+pub fn parse_flag<T: std::str::FromStr>(arguments: &[String], name: &str, default: T) -> Result<T, String> {
+    let Some(index) = arguments.iter().position(|argument| argument == name) else { return Ok(default) };
+    let value = arguments.get(index + 1).ok_or_else(|| format!("{name} needs a value"))?;
+    value.parse().map_err(|_| format!("invalid value {value:?} for {name}"))
 }
 
-/// Where `make model` leaves the default model.
+/// Returns the path of the default model, as downloaded by `make model`.
 #[must_use]
 pub fn model_path() -> PathBuf {
     let cache = std::env::home_dir().unwrap_or_default().join(".cache/huggingface/hub");
     let name = "HuggingFaceTB/SmolLM2-135M-Instruct".parse().ok();
-    name.and_then(|name| HubFolder::of(&cache, &name).fetched("main")).unwrap_or(cache)
+    name.and_then(|name| RepoCache::new(&cache, &name).cached_snapshot("main")).unwrap_or(cache)
 }
 
-/// What `--activations` says.
+/// Parses `--activations`.
 ///
 /// # Errors
-/// Says what it may be.
-pub fn activations(arguments: &[String]) -> Result<Activations, String> {
-    match argument(arguments, "--activations", "int16".to_owned())?.as_str() {
-        "int8" => Ok(Activations::Int8),
-        "int16" => Ok(Activations::Int16),
-        other => Err(format!("--activations cannot be {other:?}; int8 or int16")),
+/// Fails unless the value is `int8` or `int16`.
+pub fn parse_activations(arguments: &[String]) -> Result<ActivationPrecision, String> {
+    match parse_flag(arguments, "--activations", "int16".to_owned())?.as_str() {
+        "int8" => Ok(ActivationPrecision::Int8),
+        "int16" => Ok(ActivationPrecision::Int16),
+        other => Err(format!("invalid value {other:?} for --activations: expected int8 or int16")),
     }
 }
 
@@ -144,17 +141,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians() {
+    fn median_handles_odd_even_and_empty_input() {
         assert_eq!(median(&[3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(&[4.0, 1.0, 2.0, 3.0]), 2.5);
         assert_eq!(median(&[]), 0.0);
     }
 
     #[test]
-    fn arguments_are_parsed_or_named() {
+    fn parse_flag_handles_present_absent_and_invalid_values() {
         let line: Vec<String> = ["--threads", "2", "--runs", "x"].map(str::to_owned).to_vec();
-        assert_eq!(argument(&line, "--threads", 0usize), Ok(2));
-        assert_eq!(argument(&line, "--seed", 7u64), Ok(7));
-        assert!(argument(&line, "--runs", 1usize).unwrap_err().contains("--runs"));
+        assert_eq!(parse_flag(&line, "--threads", 0usize), Ok(2));
+        assert_eq!(parse_flag(&line, "--seed", 7u64), Ok(7));
+        assert!(parse_flag(&line, "--runs", 1usize).unwrap_err().contains("--runs"));
     }
 }

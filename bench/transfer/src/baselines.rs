@@ -1,7 +1,5 @@
-//! What the machine can do without any of this: memcpy within a process, and a bare TCP connection over loopback.
-//!
-//! Called by `transfer baselines`. The copies run between two shared mappings, as the transports' regions are, and between
-//! two private ones. No checksums.
+//! Baselines without checksums: memcpy between shared and between private mappings, and raw
+//! loopback TCP.
 
 use std::io::IoSlice;
 use std::io::IoSliceMut;
@@ -15,33 +13,32 @@ use std::time::Instant;
 
 use starling_kv_transport::Region;
 
-use crate::Failure;
-use crate::workloads::Chance;
-use crate::workloads::LOADS;
-use crate::workloads::Load;
-use crate::workloads::MEMORY;
-use crate::workloads::line;
+use crate::BoxError;
+use crate::workloads::PageSampler;
+use crate::workloads::WORKLOADS;
+use crate::workloads::Workload;
+use crate::workloads::REGION_BYTES;
+use crate::workloads::format_result;
 use crate::peer::spawn;
 
-/// Slices of one vectored call.
-const SLICES: usize = 512;
+const MAX_IOVECS: usize = 512;
 
-/// Prints a line for each limit and load.
-#[allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
-pub(crate) fn measure() -> Result<(), Failure> {
-    let shared = (touched(Region::shared("a", MEMORY)?)?, touched(Region::shared("b", MEMORY)?)?);
-    for load in LOADS {
-        println!("{}", line("memcpy", "copy", load, &copies(&shared, load)?));
+/// Prints one line per baseline and workload.
+#[allow(clippy::print_stdout, reason = "benchmarks print their results")]
+pub(crate) fn measure() -> Result<(), BoxError> {
+    let shared = (prefault(Region::shared("a", REGION_BYTES)?)?, prefault(Region::shared("b", REGION_BYTES)?)?);
+    for workload in WORKLOADS {
+        println!("{}", format_result("memcpy", "copy", workload, &measure_memcpy(&shared, workload)?));
     }
     drop(shared);
-    let private = (touched(Region::private(MEMORY)?)?, touched(Region::private(MEMORY)?)?);
-    for load in LOADS {
-        println!("{}", line("memcpy, private memory", "copy", load, &copies(&private, load)?));
+    let private = (prefault(Region::private(REGION_BYTES)?)?, prefault(Region::private(REGION_BYTES)?)?);
+    for workload in WORKLOADS {
+        println!("{}", format_result("memcpy, private memory", "copy", workload, &measure_memcpy(&private, workload)?));
     }
     drop(private);
     let (mut child, address) = spawn("serve-bare")?;
-    let outcome = LOADS.into_iter().try_for_each(|load| {
-        println!("{}", line("raw tcp", "pull", load, &pulls(address.trim(), load)?));
+    let outcome = WORKLOADS.into_iter().try_for_each(|workload| {
+        println!("{}", format_result("raw tcp", "pull", workload, &measure_tcp_pulls(address.trim(), workload)?));
         Ok(())
     });
     child.kill()?;
@@ -49,106 +46,107 @@ pub(crate) fn measure() -> Result<(), Failure> {
     outcome
 }
 
-fn touched(region: Region) -> Result<Region, Failure> {
+fn prefault(region: Region) -> Result<Region, BoxError> {
     region.populate()?;
-    region.write(0, &vec![7; MEMORY]).ok_or("the memory is smaller than asked")?;
+    region.write(0, &vec![7; REGION_BYTES]).ok_or("region is too small")?;
     Ok(region)
 }
 
-fn at(region: &Region, offset: usize, bytes: usize) -> Result<*mut u8, Failure> {
-    Ok(region.at(offset as u64, bytes as u64).ok_or("a page outside of the memory")?)
+fn page_ptr(region: &Region, offset: usize, bytes: usize) -> Result<*mut u8, BoxError> {
+    Ok(region.ptr_at(offset as u64, bytes as u64).ok_or("page is out of bounds")?)
 }
 
-fn copies((from, to): &(Region, Region), load: Load) -> Result<Vec<Duration>, Failure> {
-    let mut chance = Chance::new(5);
-    let mut took = Vec::with_capacity(load.repeats);
-    for _ in 0..load.repeats {
-        let pages = chance.pages(load);
+fn measure_memcpy((from, to): &(Region, Region), workload: Workload) -> Result<Vec<Duration>, BoxError> {
+    let mut sampler = PageSampler::new(5);
+    let mut durations = Vec::with_capacity(workload.repeats);
+    for _ in 0..workload.repeats {
+        let pages = sampler.sample_pages(workload);
         let start = Instant::now();
-        for (here, there) in pages {
-            let (to, from) = (at(to, here, load.page)?, at(from, there, load.page)?);
-            // SAFETY: both ranges were checked against their mappings, which do not overlap and which nobody else uses.
-            unsafe { ptr::copy_nonoverlapping(from, to, load.page) };
+        for (local, remote) in pages {
+            let (to, from) = (page_ptr(to, local, workload.page_bytes)?, page_ptr(from, remote, workload.page_bytes)?);
+            // SAFETY: both ranges are bounds-checked, and the mappings are disjoint and not
+            // accessed concurrently.
+            unsafe { ptr::copy_nonoverlapping(from, to, workload.page_bytes) };
         }
-        took.push(start.elapsed());
+        durations.push(start.elapsed());
     }
-    Ok(took)
+    Ok(durations)
 }
 
-fn pulls(address: &str, load: Load) -> Result<Vec<Duration>, Failure> {
-    let memory = touched(Region::shared("here", MEMORY)?)?;
+fn measure_tcp_pulls(address: &str, workload: Workload) -> Result<Vec<Duration>, BoxError> {
+    let memory = prefault(Region::shared("here", REGION_BYTES)?)?;
     let mut socket = TcpStream::connect(address)?;
     socket.set_nodelay(true)?;
-    let mut chance = Chance::new(5);
-    let mut took = Vec::with_capacity(load.repeats);
-    for _ in 0..=load.repeats {
-        let pages = chance.pages(load);
+    let mut sampler = PageSampler::new(5);
+    let mut durations = Vec::with_capacity(workload.repeats);
+    for _ in 0..=workload.repeats {
+        let pages = sampler.sample_pages(workload);
         let start = Instant::now();
-        let mut ask = Vec::with_capacity(16 + pages.len() * 8);
-        ask.extend_from_slice(&(pages.len() as u64).to_le_bytes());
-        ask.extend_from_slice(&(load.page as u64).to_le_bytes());
-        pages.iter().for_each(|(_, there)| ask.extend_from_slice(&(*there as u64).to_le_bytes()));
-        socket.write_all(&ask)?;
-        for some in pages.chunks(SLICES) {
-            let mut slices = Vec::with_capacity(some.len());
-            for (here, _) in some {
-                let start = at(&memory, *here, load.page)?;
-                // SAFETY: the range was checked against the mapping; the pages of one transfer are apart.
-                slices.push(IoSliceMut::new(unsafe { std::slice::from_raw_parts_mut(start, load.page) }));
+        let mut request = Vec::with_capacity(16 + pages.len() * 8);
+        request.extend_from_slice(&(pages.len() as u64).to_le_bytes());
+        request.extend_from_slice(&(workload.page_bytes as u64).to_le_bytes());
+        pages.iter().for_each(|(_, remote)| request.extend_from_slice(&(*remote as u64).to_le_bytes()));
+        socket.write_all(&request)?;
+        for chunk in pages.chunks(MAX_IOVECS) {
+            let mut slices = Vec::with_capacity(chunk.len());
+            for (local, _) in chunk {
+                let start = page_ptr(&memory, *local, workload.page_bytes)?;
+                // SAFETY: the range is bounds-checked, and the pages of one transfer are disjoint.
+                slices.push(IoSliceMut::new(unsafe { std::slice::from_raw_parts_mut(start, workload.page_bytes) }));
             }
-            let mut left = &mut slices[..];
-            while !left.is_empty() {
-                let got = socket.read_vectored(left)?;
-                if got == 0 {
-                    return Err("the other process ended".into());
+            let mut remaining = &mut slices[..];
+            while !remaining.is_empty() {
+                let received = socket.read_vectored(remaining)?;
+                if received == 0 {
+                    return Err("peer process exited".into());
                 }
-                IoSliceMut::advance_slices(&mut left, got);
+                IoSliceMut::advance_slices(&mut remaining, received);
             }
         }
-        took.push(start.elapsed());
+        durations.push(start.elapsed());
     }
-    took.remove(0);
-    Ok(took)
+    durations.remove(0);
+    Ok(durations)
 }
 
-/// The other process's side: answers one connection after another with the pages it asks for.
-#[allow(clippy::print_stdout, reason = "the way to the measuring process")]
-pub(crate) fn serve() -> Result<(), Failure> {
-    let memory = touched(Region::shared("there", MEMORY)?)?;
+/// Runs the TCP server in the child process, serving one connection at a time.
+#[allow(clippy::print_stdout, reason = "reports the address to the parent process")]
+pub(crate) fn serve() -> Result<(), BoxError> {
+    let memory = prefault(Region::shared("there", REGION_BYTES)?)?;
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
     println!("{}", listener.local_addr()?);
     loop {
         let (socket, _) = listener.accept()?;
         socket.set_nodelay(true)?;
-        // The measuring process closes it when a load is done.
-        let _closed = answer(socket, &memory);
+        // The client disconnects after each workload.
+        let _closed = serve_connection(socket, &memory);
     }
 }
 
-fn answer(mut socket: TcpStream, memory: &Region) -> Result<(), Failure> {
-    let mut word = [0; 8];
+fn serve_connection(mut socket: TcpStream, memory: &Region) -> Result<(), BoxError> {
+    let mut buffer = [0; 8];
     loop {
-        socket.read_exact(&mut word)?;
-        let pages = u64::from_le_bytes(word) as usize;
-        socket.read_exact(&mut word)?;
-        let page = u64::from_le_bytes(word) as usize;
-        let mut list = vec![0; pages * 8];
-        socket.read_exact(&mut list)?;
+        socket.read_exact(&mut buffer)?;
+        let pages = u64::from_le_bytes(buffer) as usize;
+        socket.read_exact(&mut buffer)?;
+        let page_bytes = u64::from_le_bytes(buffer) as usize;
+        let mut offset_bytes = vec![0; pages * 8];
+        socket.read_exact(&mut offset_bytes)?;
         let mut offsets = Vec::with_capacity(pages);
-        for bytes in list.chunks_exact(8) {
+        for bytes in offset_bytes.chunks_exact(8) {
             offsets.push(u64::from_le_bytes(bytes.try_into()?) as usize);
         }
-        for some in offsets.chunks(SLICES) {
-            let mut slices = Vec::with_capacity(some.len());
-            for offset in some {
-                let start = at(memory, *offset, page)?;
-                // SAFETY: the range was checked against the mapping, and nobody writes it.
-                slices.push(IoSlice::new(unsafe { std::slice::from_raw_parts(start, page) }));
+        for chunk in offsets.chunks(MAX_IOVECS) {
+            let mut slices = Vec::with_capacity(chunk.len());
+            for offset in chunk {
+                let start = page_ptr(memory, *offset, page_bytes)?;
+                // SAFETY: the range is bounds-checked, and the mapping has no writers.
+                slices.push(IoSlice::new(unsafe { std::slice::from_raw_parts(start, page_bytes) }));
             }
-            let mut left = &mut slices[..];
-            while !left.is_empty() {
-                let sent = socket.write_vectored(left)?;
-                IoSlice::advance_slices(&mut left, sent);
+            let mut remaining = &mut slices[..];
+            while !remaining.is_empty() {
+                let sent = socket.write_vectored(remaining)?;
+                IoSlice::advance_slices(&mut remaining, sent);
             }
         }
     }

@@ -1,6 +1,5 @@
-//! How soon a peer that was killed or stopped is told of, and what an idle data plane costs.
-//!
-//! Called by `transfer faults` and `transfer idle`.
+//! Measures how quickly transfers detect a killed or stopped peer, and the CPU usage of idle
+//! sessions.
 
 use std::fs;
 use std::thread;
@@ -18,40 +17,39 @@ use starling_kv_transport::Session;
 use starling_kv_transport::TransferError;
 use starling_kv_transport::TransportKind;
 
-use crate::Failure;
+use crate::BoxError;
 use crate::peer::DIRECTIONS;
 use crate::peer::Peer;
-use crate::peer::fabric;
-use crate::peer::memory;
+use crate::peer::start_fabric;
+use crate::peer::register_region;
 use crate::peer::token;
 
-/// What a transfer may take whose peer is stopped.
+/// Transfer timeout when the peer is stopped with `SIGSTOP`.
 const DEADLINE: Duration = Duration::from_millis(500);
-/// Bytes of a page of a transfer that is to be disturbed.
-const PAGE: usize = 4 << 20;
+const PAGE_BYTES: usize = 4 << 20;
 
 /// Prints a line for each transport, direction and fault.
-#[allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
-pub(crate) fn measure(runs: usize) -> Result<(), Failure> {
-    let here = fabric()?;
-    let (local, _) = memory(&here)?;
-    for kind in here.kinds().into_iter().filter(|kind| *kind != TransportKind::Mem) {
-        for (direction, word) in DIRECTIONS {
+#[allow(clippy::print_stdout, reason = "benchmarks print their results")]
+pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
+    let local_fabric = start_fabric()?;
+    let (local, _) = register_region(&local_fabric)?;
+    for kind in local_fabric.kinds().into_iter().filter(|kind| *kind != TransportKind::Mem) {
+        for (direction, direction_name) in DIRECTIONS {
             for (fault, name) in [(Signal::KILL, "killed"), (Signal::STOP, "stopped")] {
                 let mut ms = Vec::new();
                 let mut outcomes = Vec::new();
                 for _ in 0..runs {
-                    let Some((took, outcome)) = disturb(&here, &local, kind, direction, fault)? else { break };
-                    ms.push(took.as_secs_f64() * 1e3);
+                    let Some((elapsed, outcome)) = inject_fault(&local_fabric, &local, kind, direction, fault)? else { break };
+                    ms.push(elapsed.as_secs_f64() * 1e3);
                     outcomes.push(outcome);
                 }
                 outcomes.sort();
                 outcomes.dedup();
                 if !ms.is_empty() {
-                    let way = kind.to_string();
+                    let transport = kind.to_string();
                     println!(
                         "{}",
-                        json!({"transport": way, "direction": word, "fault": name, "ms": ms, "outcomes": outcomes})
+                        json!({"transport": transport, "direction": direction_name, "fault": name, "ms": ms, "outcomes": outcomes})
                     );
                 }
             }
@@ -60,92 +58,93 @@ pub(crate) fn measure(runs: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lets time pass.
-#[allow(clippy::disallowed_methods, reason = "a measurement over a time; nothing says when a push is under way")]
-fn pass(time: Duration) {
-    thread::sleep(time);
+#[allow(clippy::disallowed_methods, reason = "measurement windows and push progress have no event to wait on")]
+fn sleep(duration: Duration) {
+    thread::sleep(duration);
 }
 
-/// Several GiB, pages over and over.
-fn long(local: &Region, peer: &Peer, direction: Direction) -> Batch {
-    let pages = vec![Page { local: 0, remote: 0, len: PAGE as u32 }; 8_000];
+/// Builds a batch that is too large to finish before the fault.
+fn large_batch(local: &Region, peer: &Peer, direction: Direction) -> Batch {
+    let pages = vec![Page { local: 0, remote: 0, len: PAGE_BYTES as u32 }; 8_000];
     Batch::new(direction, local, peer.descriptor.region, pages, token(direction))
 }
 
-/// Waits until a transfer moves bytes.
-fn moving(session: &Session, batch: Batch) -> starling_kv_transport::Transfer {
+/// Posts a batch and waits until data is flowing.
+fn start_transfer(session: &Session, batch: Batch) -> starling_kv_transport::Transfer {
     let pull = batch.direction == Direction::Pull;
-    let transfer = session.post(batch);
-    let until = Instant::now() + Duration::from_secs(10);
-    while pull && transfer.pages_done() == 0 && transfer.outcome().is_none() && Instant::now() < until {
+    let transfer = session.submit(batch);
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while pull && transfer.pages_done() == 0 && transfer.outcome().is_none() && Instant::now() < deadline {
         thread::yield_now();
     }
     if !pull {
-        // A push says nothing before its end.
-        pass(Duration::from_millis(50));
+        // Pushes do not report progress.
+        sleep(Duration::from_millis(50));
     }
     transfer
 }
 
-/// One transfer whose peer meets the fault: how long after the signal (killed) or after its own deadline (stopped) it
-/// ended, and how. `None` when the peer has not this transport.
-fn disturb(
-    here: &Fabric,
+/// Signals the peer mid-transfer. Returns the detection latency and the outcome, or `None` if the
+/// peer lacks the transport.
+///
+/// Latency is measured from the signal for `SIGKILL`, and from the transfer deadline for `SIGSTOP`.
+fn inject_fault(
+    local_fabric: &Fabric,
     local: &Region,
     kind: TransportKind,
     direction: Direction,
     fault: Signal,
-) -> Result<Option<(Duration, String)>, Failure> {
+) -> Result<Option<(Duration, String)>, BoxError> {
     let peer = Peer::start()?;
     if peer.descriptor.address(kind).is_none() {
         return Ok(None);
     }
-    let session = here.connect(&peer.descriptor, kind)?;
+    let session = local_fabric.connect(&peer.descriptor, kind)?;
     let stopped = fault == Signal::STOP;
-    let batch = long(local, &peer, direction).within(if stopped { DEADLINE } else { Duration::from_secs(60) });
+    let batch = large_batch(local, &peer, direction).with_timeout(if stopped { DEADLINE } else { Duration::from_secs(60) });
     let posted = Instant::now();
-    let transfer = moving(&session, batch);
+    let transfer = start_transfer(&session, batch);
     peer.signal(fault)?;
-    let since = if stopped { posted + DEADLINE } else { Instant::now() };
+    let start = if stopped { posted + DEADLINE } else { Instant::now() };
     let outcome = match transfer.wait() {
         Ok(_) => "done before the fault".to_owned(),
-        Err(TransferError::PeerGone) => "the peer is gone".to_owned(),
+        Err(TransferError::PeerDisconnected) => "peer disconnected".to_owned(),
         Err(error) => error.to_string(),
     };
-    Ok(Some((since.elapsed(), outcome)))
+    Ok(Some((start.elapsed(), outcome)))
 }
 
-/// Prints the CPU that both ends of an idle session use, as shares of one core.
-#[allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
-pub(crate) fn idle(seconds: u64) -> Result<(), Failure> {
-    let here = fabric()?;
-    let (local, _) = memory(&here)?;
-    for kind in here.kinds().into_iter().filter(|kind| *kind != TransportKind::Mem) {
+/// Prints the CPU usage of both ends of an idle session, as fractions of a core.
+#[allow(clippy::print_stdout, reason = "benchmarks print their results")]
+pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
+    let local_fabric = start_fabric()?;
+    let (local, _) = register_region(&local_fabric)?;
+    for kind in local_fabric.kinds().into_iter().filter(|kind| *kind != TransportKind::Mem) {
         let peer = Peer::start()?;
         if peer.descriptor.address(kind).is_none() {
             continue;
         }
-        let session = here.connect(&peer.descriptor, kind)?;
-        let page = vec![Page { local: 0, remote: 0, len: PAGE as u32 }];
+        let session = local_fabric.connect(&peer.descriptor, kind)?;
+        let page = vec![Page { local: 0, remote: 0, len: PAGE_BYTES as u32 }];
         session
-            .post(Batch::new(Direction::Pull, &local, peer.descriptor.region, page, token(Direction::Pull)))
+            .submit(Batch::new(Direction::Pull, &local, peer.descriptor.region, page, token(Direction::Pull)))
             .wait()?;
-        let own = std::process::id();
-        pass(Duration::from_millis(500));
-        let before = (busy(own)?, busy(peer.id())?);
-        pass(Duration::from_secs(seconds));
-        let after = (busy(own)?, busy(peer.id())?);
-        let share = |before: u64, after: u64| (after - before) as f64 / (seconds as f64 * 1e9);
-        let (ours, theirs) = (share(before.0, after.0), share(before.1, after.1));
-        println!("{}", json!({"transport": kind.to_string(), "idle": {"initiator": ours, "owner": theirs}}));
+        let pid = std::process::id();
+        sleep(Duration::from_millis(500));
+        let before = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
+        sleep(Duration::from_secs(seconds));
+        let after = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
+        let utilization = |before: u64, after: u64| (after - before) as f64 / (seconds as f64 * 1e9);
+        let (initiator_cpu, owner_cpu) = (utilization(before.0, after.0), utilization(before.1, after.1));
+        println!("{}", json!({"transport": kind.to_string(), "idle": {"initiator": initiator_cpu, "owner": owner_cpu}}));
     }
     Ok(())
 }
 
-/// CPU time of all threads of a process that live, ns.
-fn busy(process: u32) -> Result<u64, Failure> {
+/// Returns the total CPU time of a process's live threads.
+fn cpu_time_ns(pid: u32) -> Result<u64, BoxError> {
     let mut sum = 0;
-    for thread in fs::read_dir(format!("/proc/{process}/task"))? {
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let text = fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
         sum += text.split(' ').next().and_then(|ns| ns.parse::<u64>().ok()).unwrap_or(0);
     }

@@ -1,7 +1,4 @@
-//! The transports of this project, each with checksums, both ways.
-//!
-//! Called by `transfer transports`. A transport that this machine or the other process has not is left out, so a new one
-//! appears by itself.
+//! Measures checksummed pulls and pushes over every transport that both processes support.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,61 +13,58 @@ use starling_kv_transport::Region;
 use starling_kv_transport::RegionId;
 use starling_kv_transport::Session;
 use starling_kv_transport::TransportKind;
-use starling_kv_transport::page_sum;
+use starling_kv_transport::page_checksum;
 
-use crate::Failure;
-use crate::workloads::Chance;
-use crate::workloads::LOADS;
-use crate::workloads::Load;
-use crate::workloads::MEMORY;
-use crate::workloads::line;
+use crate::BoxError;
+use crate::workloads::PageSampler;
+use crate::workloads::WORKLOADS;
+use crate::workloads::Workload;
+use crate::workloads::REGION_BYTES;
+use crate::workloads::format_result;
 use crate::peer::DIRECTIONS;
 use crate::peer::Peer;
-use crate::peer::fabric;
-use crate::peer::grant;
-use crate::peer::memory;
+use crate::peer::start_fabric;
+use crate::peer::grant_region;
+use crate::peer::register_region;
 use crate::peer::pattern;
 use crate::peer::token;
 
-/// Bytes of a page when all of the memory is moved.
-const WALK: usize = 1 << 20;
+const WARMUP_PAGE_BYTES: usize = 1 << 20;
 
-/// What one transfer moves between.
-struct Ends {
+struct TransferFixture {
     session: Session,
-    /// Where pulls go.
-    into: Region,
-    /// Where pushes come from; nothing changes it.
-    from: Region,
+    pull_target: Region,
+    /// Never modified.
+    push_source: Region,
     remote: RegionId,
-    /// What `from` holds, and the other side until the first push, in memory that no transfer touches.
+    /// A private copy of the initial region contents, for computing checksums.
     bytes: Arc<[u8]>,
 }
 
-/// Prints a line for each transport, direction and load.
-#[allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
-pub(crate) fn measure(only: &[String]) -> Result<(), Failure> {
-    let here = fabric()?;
-    let ((into, _), (from, _)) = (memory(&here)?, memory(&here)?);
+/// Prints one line per transport, direction and workload.
+#[allow(clippy::print_stdout, reason = "benchmarks print their results")]
+pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
+    let local_fabric = start_fabric()?;
+    let ((pull_target, _), (push_source, _)) = (register_region(&local_fabric)?, register_region(&local_fabric)?);
     let bytes: Arc<[u8]> = pattern().into();
-    for kind in here.kinds() {
+    for kind in local_fabric.kinds() {
         if !only.is_empty() && !only.contains(&kind.to_string()) {
             continue;
         }
-        let mut chance = Chance::new(5);
-        let ends = |session, remote| Ends {
+        let mut sampler = PageSampler::new(5);
+        let make_fixture = |session, remote| TransferFixture {
             session,
-            into: into.clone(),
-            from: from.clone(),
+            pull_target: pull_target.clone(),
+            push_source: push_source.clone(),
             remote,
             bytes: Arc::clone(&bytes),
         };
-        with_peer(&here, kind, ends, |ends| {
-            for (direction, word) in DIRECTIONS {
-                walk(ends, direction)?;
-                for load in LOADS {
-                    let took = repeat(ends, direction, load, &mut chance)?;
-                    println!("{}", line(&kind.to_string(), word, load, &took));
+        with_peer(&local_fabric, kind, make_fixture, |fixture| {
+            for (direction, direction_name) in DIRECTIONS {
+                warm_up(fixture, direction)?;
+                for workload in WORKLOADS {
+                    let durations = measure_workload(fixture, direction, workload, &mut sampler)?;
+                    println!("{}", format_result(&kind.to_string(), direction_name, workload, &durations));
                 }
             }
             Ok(())
@@ -79,57 +73,57 @@ pub(crate) fn measure(only: &[String]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs `act` on a session with the other side: another process, or another data plane of this one for `mem`.
+/// Calls `run` with a session to a peer process, or to a second in-process data plane for `mem`.
 fn with_peer(
-    here: &Fabric,
+    local_fabric: &Fabric,
     kind: TransportKind,
-    ends: impl Fn(Session, RegionId) -> Ends,
-    mut act: impl FnMut(&Ends) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    make_fixture: impl Fn(Session, RegionId) -> TransferFixture,
+    mut run: impl FnMut(&TransferFixture) -> Result<(), BoxError>,
+) -> Result<(), BoxError> {
     if kind == TransportKind::Mem {
-        let there = fabric()?;
-        let (_memory, remote) = memory(&there)?;
-        grant(&there, remote)?;
-        return act(&ends(here.connect(&there.describe(remote, 0)?, kind)?, remote));
+        let remote_fabric = start_fabric()?;
+        let (_memory, remote) = register_region(&remote_fabric)?;
+        grant_region(&remote_fabric, remote)?;
+        return run(&make_fixture(local_fabric.connect(&remote_fabric.describe(remote, 0)?, kind)?, remote));
     }
     let peer = Peer::start()?;
     if peer.descriptor.address(kind).is_none() {
         return Ok(());
     }
-    act(&ends(here.connect(&peer.descriptor, kind)?, peer.descriptor.region))
+    run(&make_fixture(local_fabric.connect(&peer.descriptor, kind)?, peer.descriptor.region))
 }
 
-/// Moves all of the memory once, as a pool in use has been: a mapping that is new is filled at the first touch.
-fn walk(ends: &Ends, direction: Direction) -> Result<(), Failure> {
-    let local = if direction == Direction::Pull { &ends.into } else { &ends.from };
-    let page = |at: usize| Page { local: at as u64, remote: at as u64, len: WALK as u32 };
-    let pages = (0..MEMORY).step_by(WALK).map(page).collect();
-    ends.session.post(Batch::new(direction, local, ends.remote, pages, token(direction))).wait()?;
+/// Transfers the whole region once, so that page faults do not affect the measurements.
+fn warm_up(fixture: &TransferFixture, direction: Direction) -> Result<(), BoxError> {
+    let local = if direction == Direction::Pull { &fixture.pull_target } else { &fixture.push_source };
+    let page = |offset: usize| Page { local: offset as u64, remote: offset as u64, len: WARMUP_PAGE_BYTES as u32 };
+    let pages = (0..REGION_BYTES).step_by(WARMUP_PAGE_BYTES).map(page).collect();
+    fixture.session.submit(Batch::new(direction, local, fixture.remote, pages, token(direction))).wait()?;
     Ok(())
 }
 
-/// The times of the transfers of one load, after one that is not counted.
-fn repeat(ends: &Ends, direction: Direction, load: Load, chance: &mut Chance) -> Result<Vec<Duration>, Failure> {
-    let mut took = Vec::with_capacity(load.repeats);
-    for _ in 0..=load.repeats {
-        took.push(once(ends, direction, chance.pages(load), load.page)?);
+/// Returns the duration of each transfer, after one warmup.
+fn measure_workload(fixture: &TransferFixture, direction: Direction, workload: Workload, sampler: &mut PageSampler) -> Result<Vec<Duration>, BoxError> {
+    let mut durations = Vec::with_capacity(workload.repeats);
+    for _ in 0..=workload.repeats {
+        durations.push(time_transfer(fixture, direction, sampler.sample_pages(workload), workload.page_bytes)?);
     }
-    took.remove(0);
-    Ok(took)
+    durations.remove(0);
+    Ok(durations)
 }
 
-/// From the post of a batch to its end. The sums are known before, as they are for sealed blocks.
-fn once(ends: &Ends, direction: Direction, places: Vec<(usize, usize)>, page: usize) -> Result<Duration, Failure> {
-    let place = |(local, remote): (usize, usize)| Page { local: local as u64, remote: remote as u64, len: page as u32 };
-    let pages: Vec<Page> = places.into_iter().map(place).collect();
+/// Times one batch. Checksums are precomputed, as they are for sealed blocks.
+fn time_transfer(fixture: &TransferFixture, direction: Direction, offsets: Vec<(usize, usize)>, page_bytes: usize) -> Result<Duration, BoxError> {
+    let to_page = |(local, remote): (usize, usize)| Page { local: local as u64, remote: remote as u64, len: page_bytes as u32 };
+    let pages: Vec<Page> = offsets.into_iter().map(to_page).collect();
     let (local, source): (_, fn(&Page) -> u64) = match direction {
-        Direction::Pull => (&ends.into, |page| page.remote),
-        Direction::Push => (&ends.from, |page| page.local),
+        Direction::Pull => (&fixture.pull_target, |page| page.remote),
+        Direction::Push => (&fixture.push_source, |page| page.local),
     };
-    let bytes = |at: u64| &ends.bytes[at as usize..at as usize + page];
-    let checksums = Checksums::Pages(pages.iter().map(|page| page_sum(bytes(source(page)))).collect());
-    let batch = Batch::new(direction, local, ends.remote, pages, token(direction)).with_checksums(checksums);
+    let bytes = |offset: u64| &fixture.bytes[offset as usize..offset as usize + page_bytes];
+    let checksums = Checksums::Pages(pages.iter().map(|page| page_checksum(bytes(source(page)))).collect());
+    let batch = Batch::new(direction, local, fixture.remote, pages, token(direction)).with_checksums(checksums);
     let start = Instant::now();
-    ends.session.post(batch).wait()?;
+    fixture.session.submit(batch).wait()?;
     Ok(start.elapsed())
 }

@@ -1,74 +1,68 @@
-//! What is moved: the loads, which pages they touch, and the line in which a measurement is said.
-//!
-//! Called by every measurement, so that all of them move the same. Never: looks at a clock.
+//! Workloads, page sampling and output format shared by the transfer benchmarks.
 
 use std::time::Duration;
 
 use serde_json::json;
 
-/// Bytes of the memory on each side: more than the caches of any machine it was run on.
-pub(crate) const MEMORY: usize = 256 << 20;
+/// Region size per peer, chosen to exceed the CPU caches.
+pub(crate) const REGION_BYTES: usize = 256 << 20;
 
-/// One kind of transfer.
+/// The shape of a transfer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Load {
-    /// As the table's head says it.
+pub(crate) struct Workload {
     pub(crate) name: &'static str,
-    /// Bytes that lie together.
-    pub(crate) page: usize,
-    /// Pages of one transfer.
+    pub(crate) page_bytes: usize,
+    /// Pages per transfer.
     pub(crate) pages: usize,
     /// Transfers measured in one run.
     pub(crate) repeats: usize,
 }
 
-/// All of them.
-pub(crate) const LOADS: [Load; 4] = [
-    Load { name: "pages", page: 16 << 10, pages: 2_000, repeats: 9 },
-    Load { name: "64k", page: 64 << 10, pages: 1, repeats: 200 },
-    Load { name: "1m", page: 1 << 20, pages: 1, repeats: 50 },
-    Load { name: "64m", page: 64 << 20, pages: 1, repeats: 7 },
+pub(crate) const WORKLOADS: [Workload; 4] = [
+    Workload { name: "pages", page_bytes: 16 << 10, pages: 2_000, repeats: 9 },
+    Workload { name: "64k", page_bytes: 64 << 10, pages: 1, repeats: 200 },
+    Workload { name: "1m", page_bytes: 1 << 20, pages: 1, repeats: 50 },
+    Workload { name: "64m", page_bytes: 64 << 20, pages: 1, repeats: 7 },
 ];
 
-/// Numbers that look random and are the same in every run.
+/// Samples page offsets with a deterministic xorshift generator.
 #[derive(Debug)]
-pub(crate) struct Chance(u64);
+pub(crate) struct PageSampler(u64);
 
-impl Chance {
-    /// The same numbers for the same seed.
+impl PageSampler {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
 
-    fn below(&mut self, end: usize) -> usize {
+    fn next_below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        (self.0 % end as u64) as usize
+        (self.0 % bound as u64) as usize
     }
 
-    /// Offsets of `load.pages` different pages.
-    fn side(&mut self, load: Load) -> Vec<usize> {
-        let places = MEMORY / load.page;
-        let mut all: Vec<usize> = (0..places).collect();
-        for at in 0..load.pages {
-            let other = at + self.below(places - at);
-            all.swap(at, other);
+    /// Samples distinct page offsets with a partial Fisher-Yates shuffle.
+    fn sample_offsets(&mut self, workload: Workload) -> Vec<usize> {
+        let slot_count = REGION_BYTES / workload.page_bytes;
+        let mut slots: Vec<usize> = (0..slot_count).collect();
+        for index in 0..workload.pages {
+            let other = index + self.next_below(slot_count - index);
+            slots.swap(index, other);
         }
-        all.truncate(load.pages);
-        all.into_iter().map(|place| place * load.page).collect()
+        slots.truncate(workload.pages);
+        slots.into_iter().map(|slot| slot * workload.page_bytes).collect()
     }
 
-    /// The pages of one transfer: (offset here, offset there).
-    pub(crate) fn pages(&mut self, load: Load) -> Vec<(usize, usize)> {
-        let here = self.side(load);
-        here.into_iter().zip(self.side(load)).collect()
+    /// Returns the `(local, remote)` offsets for one transfer.
+    pub(crate) fn sample_pages(&mut self, workload: Workload) -> Vec<(usize, usize)> {
+        let local = self.sample_offsets(workload);
+        local.into_iter().zip(self.sample_offsets(workload)).collect()
     }
 }
 
-/// One measurement as a line of JSON: the times in milliseconds of all its transfers.
-pub(crate) fn line(way: &str, direction: &str, load: Load, took: &[Duration]) -> String {
-    let ms: Vec<f64> = took.iter().map(|took| took.as_secs_f64() * 1e3).collect();
-    let bytes = load.page * load.pages;
-    json!({"transport": way, "direction": direction, "load": load.name, "bytes": bytes, "ms": ms}).to_string()
+/// Formats a measurement as one JSON line, with durations in milliseconds.
+pub(crate) fn format_result(transport: &str, direction: &str, workload: Workload, durations: &[Duration]) -> String {
+    let ms: Vec<f64> = durations.iter().map(|duration| duration.as_secs_f64() * 1e3).collect();
+    let bytes = workload.page_bytes * workload.pages;
+    json!({"transport": transport, "direction": direction, "load": workload.name, "bytes": bytes, "ms": ms}).to_string()
 }

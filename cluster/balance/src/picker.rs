@@ -9,13 +9,14 @@ pub enum PickStrategy {
     Random(u64),
     /// Picks the least loaded candidate. Holds a round-robin counter that breaks ties.
     LeastLoaded(usize),
-    /// Picks the less loaded of two distinct random candidates, so that independent clients do not all pick the same
-    /// instance. Holds a random number, 32 bits for each sample.
+    /// Picks the less loaded of two distinct random candidates, so that independent clients do not
+    /// all pick the same instance. Holds a random number, 32 bits for each sample.
     PowerOfTwoChoices(u64),
 }
 
 impl PickStrategy {
-    /// Returns an index below `count`, or `None` if `count` is zero. `load` maps an index to that candidate's load.
+    /// Returns an index below `count`, or `None` if `count` is zero. `load` maps an index to that
+    /// candidate's load.
     pub fn pick<L: Ord>(self, count: usize, load: impl Fn(usize) -> L) -> Option<usize> {
         match self {
             Self::RoundRobin(counter) => counter.checked_rem(count),
@@ -41,17 +42,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_of_none_and_the_only_one_of_one() {
+    fn two_choices_handles_zero_or_one_candidate() {
         assert_eq!(two_choices(&[], 0x2_0000_0001), None);
         assert_eq!(two_choices(&[9], 0x2_0000_0001), Some(0));
     }
 
     proptest! {
         #[test]
-        fn never_the_most_loaded_of_three(draws: u64, most in 0usize..3) {
+        fn two_choices_never_picks_the_most_loaded(random: u64, busiest in 0usize..3) {
             let mut loads = [1, 1, 1];
-            loads[most] = 9;
-            prop_assert_ne!(two_choices(&loads, draws), Some(most));
+            loads[busiest] = 9;
+            prop_assert_ne!(two_choices(&loads, random), Some(busiest));
         }
     }
 }

@@ -63,55 +63,55 @@ mod tests {
 
     use super::*;
 
-    const SHARE: f64 = 0.2;
-    const FLOOR_PER_S: f64 = 5.0;
-    const SAVED: f64 = 50.0;
+    const RETRY_RATIO: f64 = 0.2;
+    const RETRIES_PER_SECOND: f64 = 5.0;
+    const BURST: f64 = 50.0;
 
     #[test]
-    fn an_outage_is_not_multiplied() {
-        let mut retries = RetryBudget::new(RetryBudgetConfig::INFERENCE);
-        let (mut requests, mut tries) = (0u32, 0u32);
-        // 1,000 requests a second for a minute, and each of them would try twice more.
-        for at in 0..60_000u64 {
-            retries.deposit(Duration::from_millis(at));
+    fn retries_do_not_amplify_an_outage() {
+        let mut budget = RetryBudget::new(RetryBudgetConfig::INFERENCE);
+        let (mut requests, mut retries) = (0u32, 0u32);
+        // 1,000 requests/s for one minute, each attempting two retries.
+        for tick in 0..60_000u64 {
+            budget.deposit(Duration::from_millis(tick));
             requests += 1;
-            tries += (0..2).filter(|_| retries.try_withdraw(Duration::from_millis(at))).count() as u32;
+            retries += (0..2).filter(|_| budget.try_withdraw(Duration::from_millis(tick))).count() as u32;
         }
-        let most = SAVED + f64::from(requests) * SHARE + 60.0 * FLOOR_PER_S;
-        assert!(f64::from(tries) <= most, "{tries} tries for {requests} requests");
-        assert!(f64::from(tries) > most * 0.95, "the budget is there to be used: {tries}");
+        let max_retries = BURST + f64::from(requests) * RETRY_RATIO + 60.0 * RETRIES_PER_SECOND;
+        assert!(f64::from(retries) <= max_retries, "{retries} retries for {requests} requests");
+        assert!(f64::from(retries) > max_retries * 0.95, "budget is underused: {retries} retries");
     }
 
     #[test]
-    fn a_few_requests_may_be_retried_as_often_as_they_like() {
-        let mut retries = RetryBudget::new(RetryBudgetConfig::INFERENCE);
-        for at in 0..1_000u64 {
-            let now = Duration::from_secs(at);
-            retries.deposit(now);
-            assert!(retries.try_withdraw(now) && retries.try_withdraw(now));
+    fn low_traffic_never_exhausts_the_budget() {
+        let mut budget = RetryBudget::new(RetryBudgetConfig::INFERENCE);
+        for tick in 0..1_000u64 {
+            let now = Duration::from_secs(tick);
+            budget.deposit(now);
+            assert!(budget.try_withdraw(now) && budget.try_withdraw(now));
         }
     }
 
     proptest! {
         #[test]
-        fn tries_stay_within_the_bound(steps in proptest::collection::vec((any::<bool>(), 0u64..200), 0..400)) {
-            let (mut retries, mut now) = (RetryBudget::new(RetryBudgetConfig::INFERENCE), Duration::ZERO);
-            let (mut requests, mut tries) = (0.0, 0.0);
-            for (request, passes) in steps {
-                now += Duration::from_millis(passes);
-                if request {
-                    retries.deposit(now);
+        fn retries_stay_within_budget(steps in proptest::collection::vec((any::<bool>(), 0u64..200), 0..400)) {
+            let (mut budget, mut now) = (RetryBudget::new(RetryBudgetConfig::INFERENCE), Duration::ZERO);
+            let (mut requests, mut retries) = (0.0, 0.0);
+            for (is_request, elapsed_ms) in steps {
+                now += Duration::from_millis(elapsed_ms);
+                if is_request {
+                    budget.deposit(now);
                     requests += 1.0;
-                } else if retries.try_withdraw(now) {
-                    tries += 1.0;
+                } else if budget.try_withdraw(now) {
+                    retries += 1.0;
                 }
-                prop_assert!(tries <= SAVED + requests * SHARE + now.as_secs_f64() * FLOOR_PER_S + 1e-6);
+                prop_assert!(retries <= BURST + requests * RETRY_RATIO + now.as_secs_f64() * RETRIES_PER_SECOND + 1e-6);
             }
         }
     }
 
     #[test]
-    fn retries_are_a_tenth_of_the_successes_once_the_savings_are_gone() {
+    fn rpc_budget_allows_burst_then_one_retry_per_ten_successes() {
         let mut budget = RetryBudget::new(RetryBudgetConfig::RPC);
         assert_eq!((0..100).filter(|_| budget.try_withdraw(Duration::ZERO)).count(), 10);
         (0..55).for_each(|_| budget.deposit(Duration::ZERO));

@@ -1,33 +1,32 @@
-//! Key and value pairs that travel with a request over every hop, as W3C baggage does between HTTP services.
+//! W3C-style baggage: key-value pairs propagated with a request across every hop.
 //!
-//! Part of the request `Context`. Pure. Bounds: [`Baggage::PAIRS_MAX`] pairs and [`Baggage::BYTES_MAX`] bytes of keys and
-//! values, checked where a pair is set and again where a peer's baggage is read.
+//! Size limits are enforced both on insertion and on deserialization.
 
 use serde::Deserialize;
 use serde::Serialize;
 use thiserror::Error;
 
-/// Why a pair was not taken. Each message names the limit.
+/// Error returned when a baggage entry is invalid or exceeds a limit.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BaggageError {
-    /// Too many pairs.
-    #[error("baggage: at most {} pairs travel with a request", Baggage::PAIRS_MAX)]
-    Pairs,
-    /// Too many bytes.
-    #[error("baggage: {bytes} bytes of keys and values, at most {} travel with a request", Baggage::BYTES_MAX)]
-    Bytes {
-        /// What it would have come to.
+    /// The baggage already holds [`Baggage::MAX_PAIRS`] pairs.
+    #[error("baggage: at most {} pairs are allowed", Baggage::MAX_PAIRS)]
+    TooManyPairs,
+    /// The baggage would exceed [`Baggage::MAX_BYTES`].
+    #[error("baggage: keys and values total {bytes} bytes, at most {} are allowed", Baggage::MAX_BYTES)]
+    TooLarge {
+        /// Total size including the rejected pair.
         bytes: usize,
     },
-    /// The key is empty or has a character that no HTTP token has.
+    /// The key is not a valid HTTP token.
     #[error("baggage: the key {0:?} is not one or more of a-z A-Z 0-9 ! # $ % & ' * + - . ^ _ ` | ~")]
-    Key(String),
+    InvalidKey(String),
     /// The value has a control character.
     #[error("baggage: the value of {0:?} has a control character")]
-    Value(String),
+    InvalidValue(String),
 }
 
-/// The pairs, in the order in which they were set; each key once.
+/// Key-value pairs with unique keys, in insertion order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<(String, String)>")]
 pub struct Baggage(Vec<(String, String)>);
@@ -45,101 +44,100 @@ impl TryFrom<Vec<(String, String)>> for Baggage {
 }
 
 impl Baggage {
-    /// Most pairs.
-    pub const PAIRS_MAX: usize = 32;
-    /// Most bytes of all keys and values together.
-    pub const BYTES_MAX: usize = 4_096;
+    /// Maximum number of pairs.
+    pub const MAX_PAIRS: usize = 32;
+    /// Maximum combined size of all keys and values.
+    pub const MAX_BYTES: usize = 4_096;
 
-    /// Sets a pair; an earlier value of the key is replaced. Changes nothing when it is refused.
+    /// Inserts a pair, replacing any previous value for the key.
     ///
     /// # Errors
-    /// [`BaggageError`] names the limit that it would pass.
+    /// Fails without modifying the baggage if the pair is invalid or would exceed a limit.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<String>) -> Result<(), BaggageError> {
         let (key, value) = (key.into(), value.into());
-        if key.is_empty() || !key.bytes().all(is_token) {
-            return Err(BaggageError::Key(key.chars().take(80).collect()));
+        if key.is_empty() || !key.bytes().all(is_token_char) {
+            return Err(BaggageError::InvalidKey(key.chars().take(80).collect()));
         }
         if value.chars().any(char::is_control) {
-            return Err(BaggageError::Value(key));
+            return Err(BaggageError::InvalidValue(key));
         }
-        let at = self.0.iter().position(|(known, _)| *known == key);
-        let before = at.map_or(0, |at| key.len() + self.0[at].1.len());
-        let bytes = self.bytes() - before + key.len() + value.len();
-        if bytes > Self::BYTES_MAX {
-            return Err(BaggageError::Bytes { bytes });
+        let index = self.0.iter().position(|(existing, _)| *existing == key);
+        let replaced_bytes = index.map_or(0, |index| key.len() + self.0[index].1.len());
+        let bytes = self.bytes() - replaced_bytes + key.len() + value.len();
+        if bytes > Self::MAX_BYTES {
+            return Err(BaggageError::TooLarge { bytes });
         }
-        match at {
-            Some(at) => self.0[at].1 = value,
-            None if self.0.len() >= Self::PAIRS_MAX => return Err(BaggageError::Pairs),
+        match index {
+            Some(index) => self.0[index].1 = value,
+            None if self.0.len() >= Self::MAX_PAIRS => return Err(BaggageError::TooManyPairs),
             None => self.0.push((key, value)),
         }
         Ok(())
     }
 
-    /// The value of a key.
+    /// Returns the value for `key`.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == key).map(|(_, value)| value.as_str())
+        self.0.iter().find(|(existing, _)| existing == key).map(|(_, value)| value.as_str())
     }
 
-    /// Takes a pair away.
+    /// Removes `key` and returns its value.
     pub fn remove(&mut self, key: &str) -> Option<String> {
-        let at = self.0.iter().position(|(known, _)| known == key)?;
-        Some(self.0.remove(at).1)
+        let index = self.0.iter().position(|(existing, _)| existing == key)?;
+        Some(self.0.remove(index).1)
     }
 
-    /// All pairs.
+    /// Iterates over the pairs in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// How many pairs.
+    /// Returns the number of pairs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns `true` if there are no pairs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the combined size of all keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.iter().map(|(key, value)| key.len() + value.len()).sum()
     }
 
-    /// Reads the value of an HTTP `baggage` header and says how many of its pairs were left out: those that cannot be
-    /// read and those past a limit. Properties of a pair (after `;`) are not kept.
+    /// Parses an HTTP `baggage` header, discarding entry properties (after `;`). Also returns the
+    /// number of entries skipped as malformed or over a limit.
     #[must_use]
     pub fn from_header(text: &str) -> (Self, usize) {
-        let (mut baggage, mut left_out) = (Self::default(), 0);
+        let (mut baggage, mut skipped) = (Self::default(), 0);
         for member in text.split(',').map(str::trim).filter(|member| !member.is_empty()) {
             let pair = member.split(';').next().and_then(|pair| pair.split_once('='));
-            let pair = pair.and_then(|(key, value)| Some((key.trim(), decode(value.trim())?)));
-            let taken = pair.is_some_and(|(key, value)| baggage.set(key, value).is_ok());
-            left_out += usize::from(!taken);
+            let pair = pair.and_then(|(key, value)| Some((key.trim(), percent_decode(value.trim())?)));
+            let inserted = pair.is_some_and(|(key, value)| baggage.set(key, value).is_ok());
+            skipped += usize::from(!inserted);
         }
-        (baggage, left_out)
+        (baggage, skipped)
     }
 
-    /// The value of an HTTP `baggage` header.
+    /// Formats the pairs as an HTTP `baggage` header value.
     #[must_use]
-    pub fn header(&self) -> String {
-        let member = |(key, value): &(String, String)| format!("{key}={}", encode(value));
+    pub fn to_header(&self) -> String {
+        let member = |(key, value): &(String, String)| format!("{key}={}", percent_encode(value));
         self.0.iter().map(member).collect::<Vec<_>>().join(",")
     }
 }
 
-/// What HTTP allows in a token.
-fn is_token(byte: u8) -> bool {
+fn is_token_char(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// `%41` to `A`; `None` when what comes out is no text.
-fn decode(text: &str) -> Option<String> {
+/// Returns `None` on a malformed escape or invalid UTF-8.
+fn percent_decode(text: &str) -> Option<String> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
@@ -154,7 +152,7 @@ fn decode(text: &str) -> Option<String> {
     String::from_utf8(out).ok()
 }
 
-fn encode(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -173,21 +171,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_is_named_and_a_refused_pair_changes_nothing() {
+    fn rejected_pair_reports_limit_and_leaves_baggage_unchanged() {
         let mut baggage = Baggage::default();
-        for n in 0..Baggage::PAIRS_MAX {
+        for n in 0..Baggage::MAX_PAIRS {
             baggage.set(format!("k{n}"), "v").unwrap();
         }
         let full = baggage.clone();
         assert_eq!(
             baggage.set("more", "v").unwrap_err().to_string(),
-            "baggage: at most 32 pairs travel with a request"
+            "baggage: at most 32 pairs are allowed"
         );
-        let long = baggage.set("k0", "x".repeat(Baggage::BYTES_MAX)).unwrap_err();
-        assert!(long.to_string().ends_with("at most 4096 travel with a request"), "{long}");
-        assert!(matches!(baggage.set("a b", "v"), Err(BaggageError::Key(_))));
-        assert!(matches!(baggage.set("", "v"), Err(BaggageError::Key(_))));
-        assert!(matches!(baggage.set("a", "line\n"), Err(BaggageError::Value(_))));
+        let long = baggage.set("k0", "x".repeat(Baggage::MAX_BYTES)).unwrap_err();
+        assert!(long.to_string().ends_with("at most 4096 are allowed"), "{long}");
+        assert!(matches!(baggage.set("a b", "v"), Err(BaggageError::InvalidKey(_))));
+        assert!(matches!(baggage.set("", "v"), Err(BaggageError::InvalidKey(_))));
+        assert!(matches!(baggage.set("a", "line\n"), Err(BaggageError::InvalidValue(_))));
         assert_eq!(baggage, full);
         baggage.set("k0", "other").unwrap();
         assert_eq!((baggage.get("k0"), baggage.len()), (Some("other"), 32));
@@ -196,17 +194,17 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_read_as_far_as_it_can_be() {
-        let (baggage, left_out) = Baggage::from_header("user=Ada%20L, zone = north;ttl=3 ,, broken, x=%zz,=v,user=Bo");
+    fn header_parsing_skips_invalid_entries() {
+        let (baggage, skipped) = Baggage::from_header("user=Ada%20L, zone = north;ttl=3 ,, broken, x=%zz,=v,user=Bo");
         assert_eq!(baggage.iter().collect::<Vec<_>>(), [("user", "Bo"), ("zone", "north")]);
-        assert_eq!(left_out, 3);
+        assert_eq!(skipped, 3);
         let many: Vec<_> = (0..40).map(|n| format!("k{n}=v")).collect();
-        let (baggage, left_out) = Baggage::from_header(&many.join(","));
-        assert_eq!((baggage.len(), left_out), (32, 8));
+        let (baggage, skipped) = Baggage::from_header(&many.join(","));
+        assert_eq!((baggage.len(), skipped), (32, 8));
     }
 
     #[test]
-    fn a_peers_baggage_is_checked_as_well() {
+    fn deserialization_enforces_limits() {
         let pairs: Vec<_> = (0..40).map(|n| (format!("k{n}"), String::new())).collect();
         let bytes = rmp_serde::to_vec_named(&pairs).unwrap();
         let error = rmp_serde::from_slice::<Baggage>(&bytes).unwrap_err();
@@ -215,22 +213,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_header_comes_back_as_it_was_written(
+        fn header_and_serde_round_trip(
             pairs in proptest::collection::btree_map("[a-z]{1,9}", "[a-zA-Z0-9 ,;=%\"\\\\äß日]{0,20}", 0..20)
         ) {
             let mut baggage = Baggage::default();
             for (key, value) in &pairs {
                 baggage.set(key, value).unwrap();
             }
-            prop_assert_eq!(Baggage::from_header(&baggage.header()), (baggage.clone(), 0));
+            prop_assert_eq!(Baggage::from_header(&baggage.to_header()), (baggage.clone(), 0));
             let bytes = rmp_serde::to_vec_named(&baggage).unwrap();
             prop_assert_eq!(rmp_serde::from_slice::<Baggage>(&bytes).unwrap(), baggage);
         }
 
         #[test]
-        fn any_text_is_survived(text in ".{0,400}") {
+        fn arbitrary_header_stays_within_limits(text in ".{0,400}") {
             let (baggage, _) = Baggage::from_header(&text);
-            prop_assert!(baggage.len() <= Baggage::PAIRS_MAX && baggage.bytes() <= Baggage::BYTES_MAX);
+            prop_assert!(baggage.len() <= Baggage::MAX_PAIRS && baggage.bytes() <= Baggage::MAX_BYTES);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which cache block.
+//! Token and KV cache block identifiers.
 
 use std::fmt;
 
@@ -8,9 +8,10 @@ use serde::Serialize;
 /// A token id of a model's vocabulary.
 pub type TokenId = u32;
 
-/// The chained 128-bit hash of a full block of tokens and all that stands before it.
+/// Chained 128-bit hash of a full token block and its prefix.
 ///
-/// Equal hashes mean an equal prefix under the same seed; who reuses a block still compares token ids.
+/// Under the same seed, equal hashes identify equal prefixes. Token IDs are still compared before a
+/// block is reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BlockHash(pub u128);

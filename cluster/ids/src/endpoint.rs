@@ -1,4 +1,4 @@
-//! Where a stream is opened to: `namespace/component/endpoint`.
+//! Endpoint names of the form `namespace/component/endpoint`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ use crate::name::is_label;
 pub struct EndpointName(Arc<str>);
 
 impl EndpointName {
-    /// Checks and wraps a name.
+    /// Validates an endpoint name.
     pub fn new(name: &str) -> Result<Self, NameError> {
         if name.split('/').count() == 3 && name.split('/').all(|label| is_label(label, 48)) {
             return Ok(Self(name.into()));
@@ -24,7 +24,7 @@ impl EndpointName {
         Err(NameError::new("endpoint", name, "namespace/component/endpoint, each 1 to 48 of a-z 0-9 . _ -"))
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

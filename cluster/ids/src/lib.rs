@@ -1,7 +1,6 @@
-//! Newtypes that every crate shares: who, which, where, and nothing else.
+//! Identifier newtypes shared by all Starling crates.
 //!
-//! A leaf: it depends on no other crate of the workspace, does no I/O and reads no clock, so that any
-//! part of the system can name any other part without importing it.
+//! This crate has no workspace dependencies and performs no I/O.
 #![forbid(unsafe_code)]
 
 pub mod baggage;

@@ -1,4 +1,4 @@
-//! Which model a request names.
+//! Served model names.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,16 +16,16 @@ use crate::name::NameError;
 pub struct ModelId(Arc<str>);
 
 impl ModelId {
-    /// Checks and wraps a name.
+    /// Validates a model name.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        let fits = !name.is_empty() && name.len() <= 256;
-        if fits && name.trim() == name && !name.chars().any(char::is_control) {
+        let valid_len = !name.is_empty() && name.len() <= 256;
+        if valid_len && name.trim() == name && !name.chars().any(char::is_control) {
             return Ok(Self(name.into()));
         }
         Err(NameError::new("model", name, "1 to 256 bytes, no control characters, no space at either end"))
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

@@ -1,16 +1,16 @@
-//! The rules for names that people type and logs print.
+//! Validation of user-facing names.
 
 use thiserror::Error;
 
-/// Why a name was refused. The message names the field and says what would be right.
+/// Error returned for an invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{field}: {value:?} is not allowed: {rule}")]
 pub struct NameError {
-    /// Which name: `node name`, `model`, `endpoint`.
+    /// Kind of name: `node name`, `model` or `endpoint`.
     pub field: &'static str,
-    /// What was given, cut to 80 characters.
+    /// The rejected value, truncated to 80 characters.
     pub value: String,
-    /// What would be right.
+    /// Description of the accepted format.
     pub rule: &'static str,
 }
 
@@ -21,9 +21,9 @@ impl NameError {
 }
 
 /// Lower-case letters, digits, `.`, `_` and `-`, starting with a letter or digit.
-pub(crate) fn is_label(text: &str, len_max: usize) -> bool {
+pub(crate) fn is_label(text: &str, max_len: usize) -> bool {
     let mut bytes = text.bytes();
     let Some(first) = bytes.next() else { return false };
-    let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    text.len() <= len_max && plain(first) && bytes.all(|b| plain(b) || matches!(b, b'.' | b'_' | b'-'))
+    let is_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    text.len() <= max_len && is_alphanumeric(first) && bytes.all(|b| is_alphanumeric(b) || matches!(b, b'.' | b'_' | b'-'))
 }

@@ -1,4 +1,4 @@
-//! Who: nodes, their incarnations, the workers on them.
+//! Node, incarnation and worker identifiers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,26 +10,26 @@ use serde::Serialize;
 use crate::name::NameError;
 use crate::name::is_label;
 
-/// The stable name of a node: 1 to 48 bytes of `a-z 0-9 . _ -`, starting with a letter or digit.
+/// Stable node name: 1 to 48 bytes of `a-z 0-9 . _ -`, starting with a letter or digit.
 ///
-/// The name outlives the process; [`Incarnation`] tells two processes of one name apart.
+/// The name survives restarts. [`Incarnation`] distinguishes successive processes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeId(Arc<str>);
 
 impl NodeId {
-    /// Longest name in bytes. Gossip carries it in every member record.
-    pub const LEN_MAX: usize = 48;
+    /// Maximum length in bytes. Every gossiped member record includes the name.
+    pub const MAX_LEN: usize = 48;
 
-    /// Checks and wraps a name.
+    /// Validates a node name.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        if is_label(name, Self::LEN_MAX) {
+        if is_label(name, Self::MAX_LEN) {
             return Ok(Self(name.into()));
         }
         Err(NameError::new("node name", name, "1 to 48 of a-z 0-9 . _ - starting with a letter or digit"))
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -70,7 +70,8 @@ impl From<NodeId> for String {
 
 /// The boot counter of a node: persisted, bumped at every process start, never a wall clock.
 ///
-/// A higher incarnation of the same [`NodeId`] means that all in-memory state of the lower one is lost.
+/// A higher incarnation of the same [`NodeId`] means that all in-memory state of the lower one is
+/// lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
@@ -81,10 +82,10 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// One worker: the node it lives on and its index there. Written `node/0`.
+/// Identifies a worker by node and index. Displayed as `node/0`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct WorkerId {
-    /// The node.
+    /// Node that hosts the worker.
     pub node: NodeId,
     /// The worker's index on its node, from 0.
     pub index: u16,
@@ -107,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_names_are_checked_where_they_enter() {
+    fn invalid_node_names_are_rejected() {
         assert!(NodeId::new("gpu-07.rack_2").is_ok());
         for bad in ["", "-a", "A", "a b", "a/b", &"x".repeat(49)] {
             let error = NodeId::new(bad).expect_err(bad);

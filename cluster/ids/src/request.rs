@@ -1,4 +1,4 @@
-//! Which request, and which try at it.
+//! Request and attempt identifiers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// One client request, 128 random bits, written as 32 hex digits.
+/// Random 128-bit ID of a client request, displayed as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RequestId(pub u128);
@@ -30,7 +30,7 @@ impl FromStr for RequestId {
     }
 }
 
-/// The number of a try at one request, from 0. A late message of an earlier attempt is refused by it.
+/// Zero-based attempt number of a request, used to reject late messages from earlier attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct AttemptId(pub u32);

@@ -1,10 +1,11 @@
-//! Every metric name, once. Labels take closed enums or registered names only, never client text.
+//! The table of all exported metrics. Label values come from enums or registered names, never from
+//! client input.
 #![forbid(unsafe_code)]
 
-/// What kind of number a metric is.
+/// The Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
-    /// Only rises.
+    /// A monotonically increasing value.
     Counter,
     /// A value that can increase and decrease.
     Gauge,
@@ -14,12 +15,12 @@ pub enum MetricKind {
 
 macro_rules! metrics {
     ($($variant:ident $kind:ident $name:literal $help:literal)*) => {
-        /// The name of a metric. `metrics::counter!(Metric::X.name())` and its kin take it.
+        /// An exported metric, used as in `metrics::counter!(Metric::X.name())`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum Metric { $(#[doc = $help] $variant),* }
 
         impl Metric {
-            /// All of them, in the order of the documentation.
+            /// All metrics, in documentation order.
             pub const ALL: &'static [Metric] = &[$(Metric::$variant),*];
 
             /// The name on `/metrics`.
@@ -34,7 +35,7 @@ macro_rules! metrics {
                 match self { $(Metric::$variant => MetricKind::$kind),* }
             }
 
-            /// One sentence for people.
+            /// The Prometheus help text.
             #[must_use]
             pub const fn help(self) -> &'static str {
                 match self { $(Metric::$variant => $help),* }
@@ -45,44 +46,44 @@ macro_rules! metrics {
 
 metrics! {
     GatewayRequests Counter "starling_gateway_requests_total" "HTTP requests by `route` and status `class`."
-    GatewayInFlight Gauge "starling_gateway_requests_in_flight" "HTTP requests whose response has not completed."
-    GatewayPermits Gauge "starling_gateway_permits_in_use" "Admission permits in use."
-    GatewayTtft Histogram "starling_gateway_ttft_seconds" "Time to first token (TTFT), measured from request arrival."
-    GatewayItl Histogram "starling_gateway_itl_seconds" "Inter-token latency (ITL)."
+    GatewayRequestsInFlight Gauge "starling_gateway_requests_in_flight" "HTTP requests whose response has not completed."
+    GatewayPermitsInUse Gauge "starling_gateway_permits_in_use" "Admission permits in use."
+    GatewayTtftSeconds Histogram "starling_gateway_ttft_seconds" "Time to first token (TTFT), measured from request arrival."
+    GatewayItlSeconds Histogram "starling_gateway_itl_seconds" "Inter-token latency (ITL)."
     GatewayCancelled Counter "starling_gateway_cancelled_total" "Requests cancelled by a client disconnect."
     GatewayRetries Counter "starling_gateway_retries_total" "Requests retried on another worker before the first token."
     GatewayRetriesDenied Counter "starling_gateway_retries_denied_total" "Retries skipped because the retry budget was exhausted."
-    GatewayResumed Counter "starling_gateway_failovers_total" "Request failovers after a worker failure, by `outcome`."
-    GatewayMoved Counter "starling_gateway_migrations_total" "Live request migrations by `outcome`."
-    GatewayMoveSeconds Histogram "starling_gateway_migration_pause_seconds" "Time between the source worker's last token and the target worker's first token."
+    GatewayFailovers Counter "starling_gateway_failovers_total" "Request failovers after a worker failure, by `outcome`."
+    GatewayMigrations Counter "starling_gateway_migrations_total" "Live request migrations by `outcome`."
+    GatewayMigrationPauseSeconds Histogram "starling_gateway_migration_pause_seconds" "Time between the source worker's last token and the target worker's first token."
     RouterDecisions Counter "starling_router_decisions_total" "Routing decisions by `outcome`."
     RouterReservations Gauge "starling_router_reservations" "Worker reservations held by in-flight requests."
     RouterRebalanced Counter "starling_router_rebalanced_total" "Migrations requested to rebalance load."
     RouterFallbacks Counter "starling_router_fallbacks_total" "Routing decisions made locally, without the owning router shard."
     RouterQueueDepth Gauge "starling_router_queue_depth" "Requests queued at the router."
-    RouterQueueWait Histogram "starling_router_queue_wait_seconds" "Queueing time of requests that were dispatched to a worker."
-    RouterQueueRefused Counter "starling_router_queue_rejected_total" "Requests rejected or shed by the router queue, by `reason`."
+    RouterQueueWaitSeconds Histogram "starling_router_queue_wait_seconds" "Queueing time of requests that were dispatched to a worker."
+    RouterQueueRejected Counter "starling_router_queue_rejected_total" "Requests rejected or shed by the router queue, by `reason`."
     RouterBreakersOpen Gauge "starling_router_breakers_open" "Workers with an open circuit breaker."
-    RouterBreakerTurns Counter "starling_router_breaker_transitions_total" "Circuit breaker transitions by new state (`to`)."
-    RouterHitPredicted Counter "starling_router_hit_blocks_predicted_total" "Predicted prefix cache hits on the selected worker, in blocks."
-    RouterRegret Gauge "starling_router_regret_seconds" "Mean estimated TTFT saving of the best alternative worker, by `model`. Samples 1 in 16 decisions."
-    RouterTtftError Gauge "starling_router_ttft_error_seconds" "Mean absolute TTFT prediction error by `model`. Samples 1 in 16 decisions."
-    RouterTtftBias Gauge "starling_router_ttft_bias_seconds" "Mean of actual minus predicted TTFT by `model`. Samples 1 in 16 decisions."
-    PlannerLeads Gauge "starling_planner_leader_models" "Models for which this node is the planner leader."
+    RouterBreakerTransitions Counter "starling_router_breaker_transitions_total" "Circuit breaker transitions by new state (`to`)."
+    RouterHitBlocksPredicted Counter "starling_router_hit_blocks_predicted_total" "Predicted prefix cache hits on the selected worker, in blocks."
+    RouterRegretSeconds Gauge "starling_router_regret_seconds" "Mean estimated TTFT saving of the best alternative worker, by `model`. Samples 1 in 16 decisions."
+    RouterTtftErrorSeconds Gauge "starling_router_ttft_error_seconds" "Mean absolute TTFT prediction error by `model`. Samples 1 in 16 decisions."
+    RouterTtftBiasSeconds Gauge "starling_router_ttft_bias_seconds" "Mean of actual minus predicted TTFT by `model`. Samples 1 in 16 decisions."
+    PlannerLeaderModels Gauge "starling_planner_leader_models" "Models for which this node is the planner leader."
     PlannerDecisions Counter "starling_planner_decisions_total" "Scaling and role change decisions by `action` and `outcome`."
-    PlannerWanted Gauge "starling_planner_desired_replicas" "Desired number of workers by `model` and `role`."
-    PlannerPressure Gauge "starling_planner_load_ratio" "Ratio of required to available workers by `model`. Above 1 means underprovisioned."
-    PlannerHooks Counter "starling_planner_hook_runs_total" "Scaling hook runs by `outcome`."
-    BudgetLeases Counter "starling_rate_limit_leases_total" "Quota lease requests by `outcome`. `local_fallback` means no quota owner was reachable."
-    BudgetTokens Counter "starling_rate_limit_granted_tokens_total" "Tokens granted from the quotas that this node owns."
-    BudgetRefused Counter "starling_rate_limit_rejected_total" "Requests rejected by a tenant's token rate limit."
+    PlannerDesiredReplicas Gauge "starling_planner_desired_replicas" "Desired number of workers by `model` and `role`."
+    PlannerLoadRatio Gauge "starling_planner_load_ratio" "Ratio of required to available workers by `model`. Above 1 means underprovisioned."
+    PlannerHookRuns Counter "starling_planner_hook_runs_total" "Scaling hook runs by `outcome`."
+    RateLimitLeases Counter "starling_rate_limit_leases_total" "Quota lease requests by `outcome`. `local_fallback` means no quota owner was reachable."
+    RateLimitGrantedTokens Counter "starling_rate_limit_granted_tokens_total" "Tokens granted from the quotas that this node owns."
+    RateLimitRejected Counter "starling_rate_limit_rejected_total" "Requests rejected by a tenant's token rate limit."
     IndexBlocks Gauge "starling_index_blocks" "Worker-block pairs in the prefix index."
     IndexEvents Counter "starling_index_events_total" "KV cache events applied to the prefix index."
     IndexResyncs Counter "starling_index_resyncs_total" "Full index resyncs after an event gap or a reconnect."
     IndexRepairs Counter "starling_index_repairs_total" "Index bucket resyncs after a digest mismatch."
-    WorkerRunning Gauge "starling_worker_sequences_running" "Running sequences by `worker`."
-    WorkerWaiting Gauge "starling_worker_sequences_waiting" "Waiting sequences by `worker`."
-    WorkerKvBlocksUsed Gauge "starling_worker_kv_blocks_pinned" "KV blocks pinned by active sequences, by `worker`."
+    WorkerSequencesRunning Gauge "starling_worker_sequences_running" "Running sequences by `worker`."
+    WorkerSequencesWaiting Gauge "starling_worker_sequences_waiting" "Waiting sequences by `worker`."
+    WorkerKvBlocksPinned Gauge "starling_worker_kv_blocks_pinned" "KV blocks pinned by active sequences, by `worker`."
     WorkerKvBlocksCached Gauge "starling_worker_kv_blocks_cached" "KV blocks retained in the prefix cache, by `worker`."
     WorkerTokensGenerated Counter "starling_worker_tokens_generated_total" "Output tokens generated, by `worker`."
     WorkerTokensPrefilled Counter "starling_worker_tokens_prefilled_total" "Prompt tokens computed, by `worker`."
@@ -90,48 +91,48 @@ metrics! {
     WorkerTokensRecomputed Counter "starling_worker_tokens_recomputed_total" "Tokens recomputed for requests that started on another worker, by `worker`."
     WorkerRejected Counter "starling_worker_rejected_total" "Requests rejected by workers, by `reason`."
     WorkerStepSeconds Histogram "starling_worker_step_seconds" "Engine step duration by `worker`."
-    WorkerSourced Counter "starling_worker_remote_kv_requests_total" "Requests routed with a remote KV source, by `kind` (`remote_prefill` or `pull`) and `outcome`."
-    WorkerMovePause Histogram "starling_worker_migration_pause_seconds" "Time between a migrated request's last step on the source and its first step on the target `worker`."
+    WorkerRemoteKvRequests Counter "starling_worker_remote_kv_requests_total" "Requests routed with a remote KV source, by `kind` (`remote_prefill` or `pull`) and `outcome`."
+    WorkerMigrationPauseSeconds Histogram "starling_worker_migration_pause_seconds" "Time between a migrated request's last step on the source and its first step on the target `worker`."
     EngineUp Gauge "starling_engine_up" "1 if the remote engine is reachable and 0 otherwise, by `engine`."
-    EngineCalls Counter "starling_engine_requests_total" "Requests to the remote engine by `engine` and `outcome`."
+    EngineRequests Counter "starling_engine_requests_total" "Requests to the remote engine by `engine` and `outcome`."
     EngineEventsLost Counter "starling_engine_events_lost_total" "KV cache events lost from the remote engine, by `reason`."
     KvTierBlocks Gauge "starling_kv_tier_blocks" "Offloaded KV blocks by `worker` and `tier`."
-    KvTierAsked Counter "starling_kv_tier_lookup_blocks_total" "Blocks looked up in the offload tiers after a device cache miss, by `worker`."
-    KvTierFetched Counter "starling_kv_tier_fetched_blocks_total" "KV blocks loaded from an offload tier, by `worker` and `tier`."
-    KvTierStored Counter "starling_kv_tier_stored_blocks_total" "KV blocks written to an offload tier, by `worker` and `tier`."
-    KvTierLost Counter "starling_kv_tier_dropped_blocks_total" "KV blocks evicted from or rejected by an offload tier, by `worker` and `tier`."
-    KvTierFaults Counter "starling_kv_tier_errors_total" "KV blocks with read, write or checksum errors, by `worker` and `tier`."
-    KvTierLate Counter "starling_kv_tier_timeouts_total" "Sequences that timed out waiting for an offload tier and recomputed, by `worker`."
-    KvTierLeft Counter "starling_kv_tier_skipped_blocks_total" "Offloaded blocks not loaded because recomputing was faster or the disk stalled, by `worker` and `reason`."
-    TransferConverted Counter "starling_transfer_converted_blocks_total" "Transferred KV blocks converted to the consumer's layout."
-    TransferRaised Counter "starling_transfer_onboarded_blocks_total" "Offloaded KV blocks loaded for another worker, by `outcome` (the source tier, or `lost`)."
-    TransferTickets Gauge "starling_transfer_leases_open" "Open KV transfer leases by `side` (`producer` or `consumer`)."
-    TransferEnded Counter "starling_transfer_leases_closed_total" "Closed KV transfer leases by `side` and `outcome`."
+    KvTierLookupBlocks Counter "starling_kv_tier_lookup_blocks_total" "Blocks looked up in the offload tiers after a device cache miss, by `worker`."
+    KvTierFetchedBlocks Counter "starling_kv_tier_fetched_blocks_total" "KV blocks loaded from an offload tier, by `worker` and `tier`."
+    KvTierStoredBlocks Counter "starling_kv_tier_stored_blocks_total" "KV blocks written to an offload tier, by `worker` and `tier`."
+    KvTierDroppedBlocks Counter "starling_kv_tier_dropped_blocks_total" "KV blocks evicted from or rejected by an offload tier, by `worker` and `tier`."
+    KvTierErrors Counter "starling_kv_tier_errors_total" "KV blocks with read, write or checksum errors, by `worker` and `tier`."
+    KvTierTimeouts Counter "starling_kv_tier_timeouts_total" "Sequences that timed out waiting for an offload tier and recomputed, by `worker`."
+    KvTierSkippedBlocks Counter "starling_kv_tier_skipped_blocks_total" "Offloaded blocks not loaded because recomputing was faster or the disk stalled, by `worker` and `reason`."
+    TransferConvertedBlocks Counter "starling_transfer_converted_blocks_total" "Transferred KV blocks converted to the consumer's layout."
+    TransferOnboardedBlocks Counter "starling_transfer_onboarded_blocks_total" "Offloaded KV blocks loaded for another worker, by `outcome` (the source tier, or `lost`)."
+    TransferLeasesOpen Gauge "starling_transfer_leases_open" "Open KV transfer leases by `side` (`producer` or `consumer`)."
+    TransferLeasesClosed Counter "starling_transfer_leases_closed_total" "Closed KV transfer leases by `side` and `outcome`."
     TransferBytes Counter "starling_transfer_bytes_total" "KV cache bytes received, by `transport`."
-    TransferSeconds Histogram "starling_transfer_duration_seconds" "Transfer duration of one batch of KV blocks, by `transport`."
-    TransferRate Gauge "starling_transfer_bytes_per_second" "Estimated throughput of the most recently used session, by `transport`."
+    TransferDurationSeconds Histogram "starling_transfer_duration_seconds" "Transfer duration of one batch of KV blocks, by `transport`."
+    TransferBytesPerSecond Gauge "starling_transfer_bytes_per_second" "Estimated throughput of the most recently used session, by `transport`."
     LinksOpen Gauge "starling_links_open" "Open links to other nodes."
     StreamsOpen Gauge "starling_streams_open" "Open inbound and outbound request streams, excluding subscriptions."
     SubscriptionsOpen Gauge "starling_subscriptions_open" "Open long-lived internal streams."
-    StreamCreditsOut Gauge "starling_stream_credit_bytes_outstanding" "Flow control credit in use on request streams. Each frame counts as at least 16 KiB."
+    StreamCreditBytesOutstanding Gauge "starling_stream_credit_bytes_outstanding" "Flow control credit in use on request streams. Each frame counts as at least 16 KiB."
     StreamsBroken Counter "starling_streams_broken_total" "Streams closed without an end frame, by `reason`."
-    RequestFaults Counter "starling_stream_errors_total" "Streams that failed in transit, by `kind`."
+    StreamErrors Counter "starling_stream_errors_total" "Streams that failed in transit, by `kind`."
     SessionsOpen Gauge "starling_sessions_open" "Open actor sessions to other nodes."
     GossipMembers Gauge "starling_gossip_members" "Live cluster members, including this node."
     GossipPackets Counter "starling_gossip_packets_total" "Gossip packets by `direction`."
-    GossipDropped Counter "starling_gossip_packets_dropped_total" "Dropped gossip packets by `reason`."
+    GossipPacketsDropped Counter "starling_gossip_packets_dropped_total" "Dropped gossip packets by `reason`."
     SeedsFailing Gauge "starling_seeds_failing" "Seeds whose last DNS lookup or file read failed."
-    NameClashes Counter "starling_name_conflicts_total" "Rejected attempts by another process to use this node's name."
-    StaleRefused Counter "starling_stale_incarnation_rejected_total" "Messages rejected for referring to an earlier incarnation, by `kind`."
-    DirectoryPulls Counter "starling_discovery_pulls_total" "Discovery requests sent to other nodes, by `outcome`."
-    DirectoryAsks Counter "starling_discovery_requests_total" "Discovery requests received from other nodes, by `kind`."
-    DirectoryFaults Counter "starling_discovery_errors_total" "Streams rejected before sending, based on discovery state, by `kind`."
+    NameConflicts Counter "starling_name_conflicts_total" "Rejected attempts by another process to use this node's name."
+    StaleIncarnationRejected Counter "starling_stale_incarnation_rejected_total" "Messages rejected for referring to an earlier incarnation, by `kind`."
+    DiscoveryPulls Counter "starling_discovery_pulls_total" "Discovery requests sent to other nodes, by `outcome`."
+    DiscoveryRequests Counter "starling_discovery_requests_total" "Discovery requests received from other nodes, by `kind`."
+    DiscoveryErrors Counter "starling_discovery_errors_total" "Streams rejected before sending, based on discovery state, by `kind`."
     BlobsFetched Counter "starling_blobs_fetched_total" "Blob fetches from other nodes by `outcome`."
     BlobBytes Gauge "starling_blob_bytes" "Total size of local and cached blobs."
     ActorRestarts Counter "starling_actor_restarts_total" "Supervised actor restarts by `kind`."
-    ProgramRetries Counter "starling_sdk_retries_total" "SDK endpoint calls retried on another instance."
-    ProgramInFlight Gauge "starling_sdk_requests_in_flight" "Requests in progress in SDK endpoint handlers."
-    ProgramTellsLost Counter "starling_sdk_messages_dropped_total" "Undelivered messages to remote actors, by `reason`."
+    SdkRetries Counter "starling_sdk_retries_total" "SDK endpoint calls retried on another instance."
+    SdkRequestsInFlight Gauge "starling_sdk_requests_in_flight" "Requests in progress in SDK endpoint handlers."
+    SdkMessagesDropped Counter "starling_sdk_messages_dropped_total" "Undelivered messages to remote actors, by `reason`."
 }
 
 #[cfg(test)]

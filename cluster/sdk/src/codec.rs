@@ -1,34 +1,30 @@
-//! Bodies of the programming model as bytes: MessagePack with field names.
-//!
-//! Called wherever a typed value becomes a frame or the other way round. Pure.
+//! Encodes SDK messages as MessagePack with field names.
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::RequestFault;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use crate::error::RequestError;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-/// Encodes a value of this process; one that serde cannot express is a fault of the program.
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RequestFault> {
-    let encoded = rmp_serde::to_vec_named(value).map_err(|error| RequestFault::Encode(error.to_string()))?;
+pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RequestError> {
+    let encoded = rmp_serde::to_vec_named(value).map_err(|error| RequestError::Encode(error.to_string()))?;
     Ok(encoded.into())
 }
 
-/// Decodes what the other side sent.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RequestFault> {
-    rmp_serde::from_slice(bytes).map_err(|error| RequestFault::Decode(error.to_string()))
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RequestError> {
+    rmp_serde::from_slice(bytes).map_err(|error| RequestError::Decode(error.to_string()))
 }
 
-/// The same on the side that answers, as what its asker is told.
-pub(crate) fn encode_reply<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
-    encode(value).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+/// Server-side [`encode`], which reports failures as `Internal`.
+pub(crate) fn encode_reply<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
+    encode(value).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }
 
-/// The same on the side that answers: a request that cannot be read is the asker's fault.
-pub(crate) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
-    decode(bytes).map_err(|error| Fault::new(FaultKind::Invalid, error.to_string()))
+/// Server-side [`decode`], which reports failures as `Invalid`.
+pub(crate) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
+    decode(bytes).map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))
 }
 
 #[cfg(test)]
@@ -51,10 +47,10 @@ mod tests {
     }
 
     #[test]
-    fn two_versions_of_a_type_understand_one_another() {
+    fn added_fields_are_backward_and_forward_compatible() {
         assert_eq!(decode::<New>(&encode(&Old { a: 7 }).unwrap()), Ok(New { a: 7, b: None }));
         assert_eq!(decode::<Old>(&encode(&New { a: 7, b: Some("x".into()) }).unwrap()), Ok(Old { a: 7 }));
-        assert_eq!(decode_request::<Old>(b"\xc1").unwrap_err().kind, FaultKind::Invalid);
-        assert!(!encode(&()).unwrap().is_empty(), "an empty body means that no value follows yet");
+        assert_eq!(decode_request::<Old>(b"\xc1").unwrap_err().kind, RpcErrorKind::Invalid);
+        assert!(!encode(&()).unwrap().is_empty(), "an empty body is reserved for deferred responses");
     }
 }

@@ -1,26 +1,22 @@
-//! How a program joins: a name, a key, seeds; sensible values for everything else.
-//!
-//! Called by programs before [`crate::Mesh::join`]. Nothing is checked before the join, so that a configuration is one
-//! expression; what is wrong then is told with the name of the field.
+//! Builder for the configuration passed to [`crate::Mesh::join`], which validates it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use starling_cluster::config::ClusterConfig;
 use starling_cluster::config::ConfigError;
-use starling_cluster::config::Timings;
+use starling_cluster::config::LinkTimeouts;
 use starling_cluster::mesh::ClusterError;
 use starling_cluster::security::KeyRing;
 
-/// Where the key comes from.
 #[derive(Debug, Clone)]
-enum KeyFrom {
-    Given(KeyRing),
+enum KeySource {
+    Inline(KeyRing),
     File(PathBuf),
     FileOrNew(PathBuf),
 }
 
-/// A program's way into a cluster.
+/// Configuration for joining or creating a cluster.
 ///
 /// ```
 /// use starling_sdk::JoinConfig;
@@ -29,19 +25,21 @@ enum KeyFrom {
 #[derive(Debug, Clone)]
 pub struct JoinConfig {
     name: String,
-    key: Option<KeyFrom>,
+    key: Option<KeySource>,
     seeds: Vec<String>,
     bind: SocketAddr,
     advertise: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
     software: String,
-    timings: Timings,
+    timings: LinkTimeouts,
 }
 
 impl JoinConfig {
-    /// A program named `name`, unique in the cluster: 1 to 48 of `a-z 0-9 . _ -`. Unless set otherwise it listens on any
-    /// free port, is reached at the address that routes to its first seed, and keeps its boot counter under
-    /// `.starling/NAME` in the working folder.
+    /// Creates the configuration for a node. `name` must be unique in the cluster and consist of 1
+    /// to 48 characters from `a-z 0-9 . _ -`.
+    ///
+    /// By default the node listens on an ephemeral port, advertises the local address that routes
+    /// to its first seed, and stores its boot counter in `./.starling/NAME`.
     #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         Self {
@@ -52,70 +50,71 @@ impl JoinConfig {
             advertise: None,
             data_dir: None,
             software: "program".to_owned(),
-            timings: Timings::default(),
+            timings: LinkTimeouts::default(),
         }
     }
 
-    /// The cluster's key, from the file that `starling up` wrote.
+    /// Reads the cluster key from a file, such as the one written by `starling up`.
     #[must_use]
     pub fn key_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.key = Some(KeyFrom::File(path.into()));
+        self.key = Some(KeySource::File(path.into()));
         self
     }
 
-    /// The same, made when there is no such file: for the program that begins a cluster.
+    /// Like [`Self::key_file`], but generates the file if it is missing. Use this on a cluster's
+    /// first node.
     #[must_use]
     pub fn key_file_or_new(mut self, path: impl Into<PathBuf>) -> Self {
-        self.key = Some(KeyFrom::FileOrNew(path.into()));
+        self.key = Some(KeySource::FileOrNew(path.into()));
         self
     }
 
-    /// A key or a ring that the program has; [`starling_cluster::security::ClusterKey::generate`] makes a key. A roll is kept only
-    /// in the file of a ring that came from one.
+    /// Uses an in-memory key or key ring; see [`starling_cluster::security::ClusterKey::generate`].
+    /// Key rotations are persisted only if the ring was loaded from a file.
     #[must_use]
     pub fn key(mut self, keys: impl Into<KeyRing>) -> Self {
-        self.key = Some(KeyFrom::Given(keys.into()));
+        self.key = Some(KeySource::Inline(keys.into()));
         self
     }
 
-    /// One more `host:port` or `file:path` to join through. Without any the program begins a cluster, or waits for others to join it.
+    /// Adds a seed, as `host:port` or `file:path`. A node without seeds starts a new cluster.
     #[must_use]
     pub fn seed(mut self, address: impl Into<String>) -> Self {
         self.seeds.push(address.into());
         self
     }
 
-    /// Where it listens; port 0 takes any free one.
+    /// Sets the listen address. Port 0 selects an ephemeral port.
     #[must_use]
     pub fn bind(mut self, address: SocketAddr) -> Self {
         self.bind = address;
         self
     }
 
-    /// What others dial, when that is another address than `bind`.
+    /// Sets the address that peers connect to, if it differs from the listen address.
     #[must_use]
     pub fn advertise(mut self, address: SocketAddr) -> Self {
         self.advertise = Some(address);
         self
     }
 
-    /// Where its boot counter is kept; it must outlive the program.
+    /// Sets the directory for the boot counter, which must persist across restarts.
     #[must_use]
-    pub fn data_dir(mut self, folder: impl Into<PathBuf>) -> Self {
-        self.data_dir = Some(folder.into());
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = Some(dir.into());
         self
     }
 
-    /// Name and version of the program, for tables.
+    /// Sets the application name and version shown in node listings.
     #[must_use]
     pub fn software(mut self, software: impl Into<String>) -> Self {
         self.software = software.into();
         self
     }
 
-    /// Waits and periods of links.
+    /// Sets the timeouts and intervals of node connections.
     #[must_use]
-    pub fn timings(mut self, timings: Timings) -> Self {
+    pub fn timings(mut self, timings: LinkTimeouts) -> Self {
         self.timings = timings;
         self
     }
@@ -127,25 +126,25 @@ impl TryFrom<JoinConfig> for ClusterConfig {
     fn try_from(config: JoinConfig) -> Result<Self, ClusterError> {
         let missing = || ConfigError {
             field: "key",
-            rule: "give the cluster's key with `key_file`, or begin a cluster with `key_file_or_new`".to_owned(),
+            rule: "set the cluster key with `key_file`, or create a cluster with `key_file_or_new`".to_owned(),
         };
         let keys = match config.key.ok_or_else(missing)? {
-            KeyFrom::Given(key) => key,
-            KeyFrom::File(path) => KeyRing::load(&path)?,
-            KeyFrom::FileOrNew(path) => KeyRing::load_or_make(&path)?,
+            KeySource::Inline(key) => key,
+            KeySource::File(path) => KeyRing::load(&path)?,
+            KeySource::FileOrNew(path) => KeyRing::load_or_create(&path)?,
         };
-        let program = Self::program(&config.name, keys)?;
-        let built = Self {
+        let defaults = Self::application(&config.name, keys)?;
+        let cluster_config = Self {
             bind: config.bind,
             advertise: config.advertise,
             seeds: config.seeds,
-            data_dir: config.data_dir.unwrap_or(program.data_dir),
+            data_dir: config.data_dir.unwrap_or(defaults.data_dir),
             software: config.software,
-            timings: config.timings,
-            ..program
+            timeouts: config.timings,
+            ..defaults
         };
-        built.validate()?;
-        Ok(built)
+        cluster_config.validate()?;
+        Ok(cluster_config)
     }
 }
 
@@ -156,21 +155,21 @@ mod tests {
     use super::*;
     use starling_cluster::security::ClusterKey;
 
-    fn refused(config: JoinConfig) -> String {
+    fn validation_error(config: JoinConfig) -> String {
         ClusterConfig::try_from(config).unwrap_err().to_string()
     }
 
     #[test]
-    fn a_configuration_is_one_expression_and_each_refusal_names_its_field() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("cluster.key");
-        let missing = refused(JoinConfig::new("shop-1").key_file(&path));
+    fn config_applies_defaults_and_errors_name_the_field() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.key");
+        let missing = validation_error(JoinConfig::new("shop-1").key_file(&path));
         assert!(missing.starts_with("key file /"), "{missing}");
-        let made = ClusterConfig::try_from(JoinConfig::new("shop-1").key_file_or_new(&path)).unwrap();
-        assert_eq!(made.data_dir, Path::new(".starling/shop-1"));
+        let created = ClusterConfig::try_from(JoinConfig::new("shop-1").key_file_or_new(&path)).unwrap();
+        assert_eq!(created.data_dir, Path::new(".starling/shop-1"));
         let joined = JoinConfig::new("shop-2").key_file(&path).seed("10.0.0.1:7400").data_dir("d");
         let joined = ClusterConfig::try_from(joined).unwrap();
-        assert_eq!((joined.keys.ids(), joined.data_dir.as_path()), (made.keys.ids(), Path::new("d")));
+        assert_eq!((joined.keys.ids(), joined.data_dir.as_path()), (created.keys.ids(), Path::new("d")));
         let key = ClusterKey::generate;
         for (config, field) in [
             (JoinConfig::new("shop-1"), "key: "),
@@ -178,8 +177,8 @@ mod tests {
             (JoinConfig::new("shop-1").key(key()).seed("nowhere"), "seeds: \"nowhere\""),
             (JoinConfig::new("shop-1").key(key()).advertise(([0, 0, 0, 0], 1).into()), "advertise: "),
         ] {
-            let told = refused(config);
-            assert!(told.starts_with(field), "{told}");
+            let message = validation_error(config);
+            assert!(message.starts_with(field), "{message}");
         }
     }
 }

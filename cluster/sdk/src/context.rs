@@ -1,7 +1,6 @@
-//! The call that the running handler answers, and what it hands on to calls made inside it.
+//! Task-local call context, propagated from a handler to the calls it makes.
 //!
-//! Set around every handler; read by clients. It belongs to the task of the handler: a task that the handler starts
-//! on its own sees it through [`CallInfo::scope`]. Bounds: none.
+//! Spawned tasks do not inherit the context unless they use [`CallInfo::scope`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,41 +12,43 @@ use tokio::time::Instant;
 use starling_cluster::transport::stream::Context;
 
 tokio::task_local! {
-    static CURRENT: Arc<CallInfo>;
+    static CURRENT_CALL: Arc<CallInfo>;
 }
 
-/// Who asks, and for which request.
+/// Metadata of the call being handled.
 #[derive(Debug)]
 pub struct CallInfo {
-    /// The node that asks; this one for local calls.
+    /// The calling node, which may be the local one.
     pub peer: NodeId,
-    /// Request id, trace, attempt, tenant, priority, baggage, and the time left as of the arrival.
+    /// Request ID, trace context, attempt, tenant, priority, baggage and the time remaining on
+    /// arrival.
     pub context: Context,
-    arrived: Instant,
+    received_at: Instant,
     deadline: Option<Instant>,
 }
 
 impl CallInfo {
     pub(crate) fn new(peer: NodeId, context: Context) -> Arc<Self> {
         let deadline = context.deadline();
-        Arc::new(Self { peer, context, arrived: Instant::now(), deadline })
+        Arc::new(Self { peer, context, received_at: Instant::now(), deadline })
     }
 
-    /// Time left until the asker stops waiting; `None` when it waits for ever.
+    /// Returns the time until the deadline, or `None` if there is no deadline.
     #[must_use]
     pub fn time_left(&self) -> Option<Duration> {
-        self.deadline.map(|at| at.saturating_duration_since(Instant::now()))
+        self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// The context of a call made now on behalf of this one: less time, the same in everything else.
+    /// Returns the context for a downstream call, with the elapsed time deducted.
     #[must_use]
     pub fn child(&self) -> Context {
-        self.context.child(self.arrived.elapsed())
+        self.context.child(self.received_at.elapsed())
     }
 
-    /// Runs `work` as part of this call, in whatever task: calls made inside it inherit the context.
-    pub async fn scope<F: Future>(self: Arc<Self>, work: F) -> F::Output {
-        CURRENT.scope(self, work).await
+    /// Runs `future` with this call as its [`current_call`]. Use this to carry the context into a
+    /// spawned task.
+    pub async fn scope<F: Future>(self: Arc<Self>, future: F) -> F::Output {
+        CURRENT_CALL.scope(self, future).await
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
@@ -55,19 +56,19 @@ impl CallInfo {
     }
 }
 
-/// The call that is being answered; `None` outside of handlers.
+/// Returns the call being handled, or `None` outside a handler.
 #[must_use]
 pub fn current_call() -> Option<Arc<CallInfo>> {
-    CURRENT.try_with(Arc::clone).ok()
+    CURRENT_CALL.try_with(Arc::clone).ok()
 }
 
-/// The context of a new call: the current call's, or a fresh one, with at most `limit` left.
-pub(crate) fn outgoing(limit: Duration) -> Context {
+/// Derives a context from the current call or creates a new one, capped at `timeout`.
+pub(crate) fn outgoing_context(timeout: Duration) -> Context {
     match current_call() {
         Some(call) => {
             let context = call.child();
-            Context { time_left: context.time_left.min(limit), ..context }
+            Context { time_left: context.time_left.min(timeout), ..context }
         }
-        None => Context::new(RequestId(rand::random()), limit),
+        None => Context::new(RequestId(rand::random()), timeout),
     }
 }

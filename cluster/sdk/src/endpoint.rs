@@ -1,7 +1,7 @@
-//! Names of endpoints, step by step, with the types of their requests and answers.
+//! Typed endpoints, named `namespace/component/endpoint`.
 //!
-//! `mesh.namespace("shop")?.component("stock")?.endpoint::<Ask, Told>("count")?` names `shop/stock/count`. An
-//! [`Endpoint`] is a name with types: both sides hold one, one serves it, the others call it.
+//! `mesh.namespace("shop")?.component("stock")?.endpoint::<Req,
+//! Resp>("count")?` refers to `shop/stock/count`. Servers and clients build the same [`Endpoint`].
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -13,7 +13,7 @@ use starling_ids::NameError;
 use crate::client::Client;
 use crate::discovery::instances;
 use crate::discovery::instances::InstanceView;
-use crate::client::balancer::Shared;
+use crate::client::balancer::LoadBalancer;
 use crate::discovery::watch::InstanceWatch;
 use starling_cluster::mesh::Mesh;
 use std::time::Duration;
@@ -23,22 +23,21 @@ use serde::de::DeserializeOwned;
 use crate::typed_stream::Receiver;
 use crate::typed_stream::Sender;
 use crate::server::handlers;
-use crate::server::handlers::Run;
-use crate::server::duplex::Opening;
+use crate::server::handlers::HandlerFn;
+use crate::server::duplex::IncomingDuplex;
 use crate::pipeline::Service;
 use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::Unavailable;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::supervision::ActorUnavailable;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use crate::server::registration::ServeError;
 use crate::server::registration::ServedEndpoint;
-use crate::server::admission::Gate;
+use crate::server::admission::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
 
-/// Requests that one endpoint works on at a time, unless set otherwise.
-pub(crate) const IN_FLIGHT_MAX: usize = 4_096;
+pub(crate) const DEFAULT_MAX_IN_FLIGHT: usize = 4_096;
 
-/// The first part of a name.
+/// A group of components: the first segment of an endpoint name.
 #[derive(Debug, Clone)]
 pub struct Namespace {
     pub(crate) mesh: Mesh,
@@ -46,14 +45,14 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// The second part.
+    /// Returns the named component, or an error if the name is invalid.
     pub fn component(&self, name: &str) -> Result<Component, NameError> {
         EndpointName::new(&format!("{}/{name}/e", self.name))?;
         Ok(Component { mesh: self.mesh.clone(), path: format!("{}/{name}", self.name) })
     }
 }
 
-/// The first two parts of a name.
+/// A group of endpoints: the `namespace/component` prefix of an endpoint name.
 #[derive(Debug, Clone)]
 pub struct Component {
     mesh: Mesh,
@@ -61,7 +60,7 @@ pub struct Component {
 }
 
 impl Component {
-    /// The whole name, with the types that cross it.
+    /// Returns the named endpoint, or an error if the name is invalid.
     pub fn endpoint<Req, Resp>(&self, name: &str) -> Result<Endpoint<Req, Resp>, NameError> {
         let name = EndpointName::new(&format!("{}/{name}", self.path))?;
         Ok(Endpoint::new(&self.mesh, name))
@@ -71,18 +70,18 @@ impl Component {
     #[must_use]
     pub fn list_instances(&self) -> Vec<InstanceView> {
         let prefix = format!("{}/", self.path);
-        instances::list(&self.mesh.current(), |view| view.id.endpoint.as_str().starts_with(&prefix))
+        instances::list(&self.mesh.current_snapshot(), |view| view.id.endpoint.as_str().starts_with(&prefix))
     }
 }
 
-/// A named endpoint with the types of its requests and answers. Cheap to clone.
+/// A named endpoint with its request and response types. Cheap to clone.
 pub struct Endpoint<Req, Resp> {
     pub(crate) mesh: Mesh,
     pub(crate) name: EndpointName,
     pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) in_flight_max: usize,
-    shared: Arc<Shared>,
-    _of: PhantomData<fn(Req) -> Resp>,
+    pub(crate) max_in_flight: usize,
+    balancer: Arc<LoadBalancer>,
+    _marker: PhantomData<fn(Req) -> Resp>,
 }
 
 impl<Req, Resp> Clone for Endpoint<Req, Resp> {
@@ -91,9 +90,9 @@ impl<Req, Resp> Clone for Endpoint<Req, Resp> {
             mesh: self.mesh.clone(),
             name: self.name.clone(),
             labels: self.labels.clone(),
-            in_flight_max: self.in_flight_max,
-            shared: self.shared.clone(),
-            _of: PhantomData,
+            max_in_flight: self.max_in_flight,
+            balancer: self.balancer.clone(),
+            _marker: PhantomData,
         }
     }
 }
@@ -105,48 +104,49 @@ impl<Req, Resp> std::fmt::Debug for Endpoint<Req, Resp> {
 }
 
 impl<Req, Resp> Endpoint<Req, Resp> {
-    /// Creates an endpoint from its full name. Unlike [`crate::Mesh::namespace`], this accepts the `starling` namespace,
-    /// which is meant for Starling's own services.
+    /// Creates an endpoint from its full name. Unlike [`crate::Mesh::namespace`], this accepts the
+    /// `starling` namespace, which is meant for Starling's own services.
     #[must_use]
     pub fn new(mesh: &Mesh, name: EndpointName) -> Self {
-        let (labels, in_flight_max, shared) = (BTreeMap::new(), IN_FLIGHT_MAX, Shared::new());
-        Self { mesh: mesh.clone(), name, labels, in_flight_max, shared, _of: PhantomData }
+        let (labels, max_in_flight, balancer) = (BTreeMap::new(), DEFAULT_MAX_IN_FLIGHT, LoadBalancer::new());
+        Self { mesh: mesh.clone(), name, labels, max_in_flight, balancer, _marker: PhantomData }
     }
 
-    /// Its name.
+    /// Returns the full `namespace/component/endpoint` name.
     #[must_use]
     pub fn name(&self) -> &EndpointName {
         &self.name
     }
 
-    /// A label of the instance that is served next, for callers and pickers.
+    /// Adds a label to publish when the endpoint is served. Clients and pickers can read it.
     #[must_use]
     pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.labels.insert(key.into(), value.into());
         self
     }
 
-    /// How many requests the instance that is served next works on at a time, at least 1; more are refused as
-    /// overloaded.
+    /// Sets the concurrency limit to use when the endpoint is served (default 4,096, minimum 1).
+    /// Excess requests are rejected as `Overloaded`.
     #[must_use]
-    pub fn in_flight_max(mut self, max: usize) -> Self {
-        self.in_flight_max = max;
+    pub fn max_in_flight(mut self, max: usize) -> Self {
+        self.max_in_flight = max;
         self
     }
 
-    /// A client of all its instances. Clients of one endpoint value take turns together and share a retry budget.
+    /// Creates a client. All clients of this value and its clones share load-balancing state and a
+    /// retry budget.
     #[must_use]
     pub fn client(&self) -> Client<Req, Resp> {
-        Client::new(&self.mesh, self.name.clone(), self.shared.clone())
+        Client::new(&self.mesh, self.name.clone(), self.balancer.clone())
     }
 
-    /// Its instances, sorted by node.
+    /// Returns the endpoint's instances, sorted by node.
     #[must_use]
     pub fn list_instances(&self) -> Vec<InstanceView> {
-        instances::of(&self.mesh.current(), &self.name)
+        instances::for_endpoint(&self.mesh.current_snapshot(), &self.name)
     }
 
-    /// Follows its instances.
+    /// Watches the endpoint's instances.
     #[must_use]
     pub fn watch(&self) -> InstanceWatch {
         let name = self.name.clone();
@@ -159,82 +159,88 @@ where
     Req: Serialize + DeserializeOwned + Send + 'static,
     Resp: Serialize + DeserializeOwned + Send + 'static,
 {
-    /// Answers each request with one value. A fault is told to the asker; a panic ends that one request.
+    /// Serves unary calls. Handler errors are returned to the caller, and a panic fails only that
+    /// request.
     pub fn serve<F, Fut>(&self, handler: F) -> Result<ServedEndpoint, ServeError>
     where
         F: Fn(Req) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = Result<Resp, Fault>> + Send + 'static,
+        Fut: Future<Output = Result<Resp, RpcError>> + Send + 'static,
     {
         self.register(handlers::unary(handler))
     }
 
-    /// Serves unary requests until the node stops, without a directory entry. Replaces any handler of the same name.
+    /// Serves unary requests until the node stops, without a directory entry. Replaces any handler
+    /// of the same name.
     ///
-    /// The endpoint adds no gossip traffic and does not affect the node's lifecycle state. Callers address it with
-    /// [`Client::on_node`].
+    /// The endpoint adds no gossip traffic and does not affect the node's lifecycle state. Callers
+    /// address it with [`Client::on_node`].
     pub fn serve_unlisted<F, Fut>(&self, handler: F)
     where
         F: Fn(Req) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = Result<Resp, Fault>> + Send + 'static,
+        Fut: Future<Output = Result<Resp, RpcError>> + Send + 'static,
     {
-        let handler = DrainState::of(&self.mesh).door(&self.mesh, Gate::new(self.in_flight_max), handlers::unary(handler));
+        let handler = DrainState::from_mesh(&self.mesh).endpoint_handler(&self.mesh, ConcurrencyLimiter::new(self.max_in_flight), handlers::unary(handler));
         self.mesh.endpoints().serve(self.name.clone(), Arc::new(handler));
     }
 
-    /// Answers each request with a stream of values; [`crate::emit`] writes one like a loop. The future decides
-    /// whether the request is taken; a fault in the stream ends it with that fault.
+    /// Serves server-streaming calls. An error from the future rejects the request, and an error
+    /// item ends the stream. See [`crate::emit`] for writing the stream as a loop.
     pub fn serve_stream<F, Fut, S>(&self, handler: F) -> Result<ServedEndpoint, ServeError>
     where
         F: Fn(Req) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = Result<S, Fault>> + Send + 'static,
-        S: Stream<Item = Result<Resp, Fault>> + Send + 'static,
+        Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
+        S: Stream<Item = Result<Resp, RpcError>> + Send + 'static,
     {
         self.register(handlers::streaming(handler))
     }
 
-    /// Answers both ways: requests come as they are sent, answers go out as they are ready. Every call is taken; with
-    /// [`Self::serve_opening`] the handler decides.
+    /// Serves bidirectional streaming calls. Use [`Self::serve_incoming`] if the handler needs to
+    /// reject calls.
     pub fn serve_duplex<F, Fut>(&self, handler: F) -> Result<ServedEndpoint, ServeError>
     where
         F: Fn(Receiver<Req>, Sender<Resp>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = Result<(), Fault>> + Send + 'static,
+        Fut: Future<Output = Result<(), RpcError>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        self.serve_opening(move |opening: Opening<Req, Resp>| {
+        self.serve_incoming(move |incoming: IncomingDuplex<Req, Resp>| {
             let handler = handler.clone();
             async move {
-                let (requests, answers) = opening.accept()?;
-                handler(requests, answers).await
+                let (requests, responses) = incoming.accept()?;
+                handler(requests, responses).await
             }
         })
     }
 
-    /// The same with a handler that takes the call itself: a fault that it returns before [`Opening::accept`] refuses
-    /// the call before any data, and another instance is asked where the fault's kind allows it.
-    pub fn serve_opening<F, Fut>(&self, handler: F) -> Result<ServedEndpoint, ServeError>
+    /// Like [`Self::serve_duplex`], but the handler accepts each call explicitly.
+    ///
+    /// Returning an error before [`IncomingDuplex::accept`] rejects the call. The client tries
+    /// another instance if the error is retryable.
+    pub fn serve_incoming<F, Fut>(&self, handler: F) -> Result<ServedEndpoint, ServeError>
     where
-        F: Fn(Opening<Req, Resp>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = Result<(), Fault>> + Send + 'static,
+        F: Fn(IncomingDuplex<Req, Resp>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), RpcError>> + Send + 'static,
     {
         self.register(handlers::duplex(handler))
     }
 
-    /// Hands each request to an actor of this program's own message type: `wrap` makes the message, whose port takes
-    /// the answer. An actor that is down is told to the asker as unavailable; one that dropped the question as internal,
-    /// and no answer within `limit` as an exceeded deadline: it may have acted on the request.
-    pub fn serve_actor<M, W>(&self, actor: &Handle<M>, limit: Duration, wrap: W) -> Result<ServedEndpoint, ServeError>
+    /// Serves unary calls with a ractor actor. `wrap` builds the actor's message from the request
+    /// and a reply port.
+    ///
+    /// Callers get `Unavailable` if the actor is not running, `Internal` if it drops the port, and
+    /// `DeadlineExceeded` after `timeout`. In the last two cases the request may have executed.
+    pub fn serve_actor<M, W>(&self, actor: &Handle<M>, timeout: Duration, wrap: W) -> Result<ServedEndpoint, ServeError>
     where
         M: ractor::Message,
-        W: Fn(Req, ractor::RpcReplyPort<Result<Resp, Fault>>) -> M + Send + Sync + 'static,
+        W: Fn(Req, ractor::RpcReplyPort<Result<Resp, RpcError>>) -> M + Send + Sync + 'static,
     {
         let (actor, wrap) = (actor.clone(), Arc::new(wrap));
         self.serve(move |request: Req| {
             let (actor, wrap) = (actor.clone(), wrap.clone());
-            async move { actor.call(move |port| wrap(request, port), limit).await.map_err(unanswered)? }
+            async move { actor.call(move |port| wrap(request, port), timeout).await.map_err(actor_call_error)? }
         })
     }
 
-    /// Answers with a [`Service`]: a pipeline, or a client of another endpoint.
+    /// Serves calls with a [`Service`], such as a pipeline or a client of another endpoint.
     pub fn serve_service<S>(&self, service: S) -> Result<ServedEndpoint, ServeError>
     where
         S: Service<Request = Req, Response = Resp>,
@@ -244,25 +250,26 @@ where
             let service = service.clone();
             async move {
                 use futures::StreamExt;
-                let answers = service.call(request).await.map_err(Fault::from)?;
-                Ok(answers.map(|answer| answer.map_err(Fault::from)))
+                let responses = service.call(request).await.map_err(RpcError::from)?;
+                Ok(responses.map(|response| response.map_err(RpcError::from)))
             }
         })
     }
 
-    fn register(&self, run: Arc<Run>) -> Result<ServedEndpoint, ServeError> {
-        let served = ServedEndpoint::register(&self.mesh, &self.name, self.in_flight_max, run)?;
+    fn register(&self, handler: Arc<HandlerFn>) -> Result<ServedEndpoint, ServeError> {
+        let served = ServedEndpoint::register(&self.mesh, &self.name, self.max_in_flight, handler)?;
         served.publish(self.labels.clone())?;
         Ok(served)
     }
 }
 
-/// What the asker of an actor is told: apart whether the question may have been acted on.
-fn unanswered(error: Unavailable) -> Fault {
+/// Converts a failed actor call. Only an undelivered request maps to `Unavailable`, which is safe
+/// to retry.
+fn actor_call_error(error: ActorUnavailable) -> RpcError {
     let kind = match &error {
-        Unavailable::NotRunning(_) => FaultKind::Unavailable,
-        Unavailable::Timeout { .. } => FaultKind::DeadlineExceeded,
-        Unavailable::Dropped(_) => FaultKind::Internal,
+        ActorUnavailable::NotRunning(_) => RpcErrorKind::Unavailable,
+        ActorUnavailable::Timeout { .. } => RpcErrorKind::DeadlineExceeded,
+        ActorUnavailable::Dropped(_) => RpcErrorKind::Internal,
     };
-    Fault::new(kind, error.to_string())
+    RpcError::new(kind, error.to_string())
 }

@@ -1,212 +1,212 @@
-//! Why a call did not get its answer: what the directory knew, what the request met, and what to do about it.
-//!
-//! Called by clients. Pure. The two layers stay apart: a [`DirectoryFault`] was known before anything was sent, a
-//! [`RequestFault`] happened to a request that was on its way.
+//! Client errors and their retry classification.
 
 use starling_ids::EndpointName;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use starling_cluster::transport::stream::Advice;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RetryAdvice;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_cluster::transport::stream::StreamError;
 
-/// While gossip brings news of an instance.
-const NEWS_WAIT_MS: u64 = 200;
+/// Time for gossip to update the directory before a retry.
+const GOSSIP_RETRY_DELAY_MS: u64 = 200;
 
-/// What the directory says against a call. Nothing was sent.
+/// The service directory has no usable instance for a call. Nothing was sent.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum DirectoryFault {
-    /// No instance of this endpoint is known.
-    #[error("no instance of {endpoint} is known{hint}")]
+pub enum DirectoryError {
+    /// The endpoint has no registered instances.
+    #[error("no instances found for endpoint {endpoint}{hint}")]
     Unknown {
-        /// The endpoint.
+        /// The requested endpoint.
         endpoint: EndpointName,
-        /// Names that it may have meant, or what there is; the end of the sentence.
+        /// Message suffix that suggests existing endpoints.
         hint: String,
     },
-    /// Instances are known and none can be called: they start, drain, are unreachable, or were tried already.
-    #[error("none of {listed} instances of {endpoint} can be called now")]
+    /// Every instance is starting, draining, unreachable, already tried or excluded by the picker.
+    #[error("none of the {listed} instances of {endpoint} is available")]
     NoneServing {
-        /// The endpoint.
+        /// The requested endpoint.
         endpoint: EndpointName,
-        /// How many are known.
+        /// Number of registered instances.
         listed: usize,
     },
-    /// The node is not a member any more.
+    /// The node is not a cluster member.
     #[error("node {0} is down")]
     Down(NodeId),
-    /// The node lives in another incarnation than the one addressed.
-    #[error("node {node} is in incarnation {current}, the call was for {wanted}")]
+    /// The call addressed a different incarnation of the node.
+    #[error("node {node} has incarnation {current}, expected {wanted}")]
     Stale {
-        /// The node.
+        /// The destination node.
         node: NodeId,
-        /// Addressed.
+        /// The incarnation that the call addressed.
         wanted: Incarnation,
-        /// Known here.
+        /// The incarnation in the local directory.
         current: Incarnation,
     },
 }
 
-/// What happened to a request.
+/// A transport, serialization or server error.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum RequestFault {
-    /// No link to the node could be made; the request was not seen by it.
-    #[error("no link to {node}: {reason}")]
+pub enum RequestError {
+    /// Connecting to the node failed. The request was not delivered.
+    #[error("failed to connect to {node}: {reason}")]
     Connect {
-        /// The node.
+        /// The destination node.
         node: NodeId,
-        /// What failed.
+        /// The underlying error.
         reason: String,
     },
-    /// Refused, with a reason, before any answer.
+    /// The server returned an error instead of accepting the request.
     #[error("rejected: {0}")]
-    Rejected(Fault),
-    /// Ended by the other side with a reason, after it was accepted.
+    Rejected(RpcError),
+    /// The server returned an error after accepting the request.
     #[error("failed: {0}")]
-    Failed(Fault),
-    /// The link broke or the other side vanished; it may have acted on the request.
-    #[error("broken: {0}")]
+    Failed(RpcError),
+    /// The connection or the peer was lost. The request may have executed.
+    #[error("stream broken: {0}")]
     Broken(String),
-    /// The time allowed is over.
+    /// The call's deadline expired.
     #[error("deadline exceeded")]
     Deadline,
-    /// Nothing came for this many milliseconds.
+    /// The stream exceeded its idle timeout, given in milliseconds.
     #[error("no frame for {0} ms")]
     Inactive(u64),
-    /// Cancelled by one side.
+    /// The client or the server canceled the call.
     #[error("cancelled")]
     Cancelled,
-    /// A value larger than a frame; nothing was sent.
-    #[error("a value of {len} bytes is over the limit of {limit}")]
+    /// The message does not fit in a frame and was not sent.
+    #[error("message of {len} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Its length.
+        /// Encoded size in bytes.
         len: usize,
-        /// The bound.
+        /// Maximum size in bytes.
         limit: usize,
     },
-    /// A value of this program cannot be written as MessagePack.
-    #[error("the value cannot be encoded: {0}")]
+    /// The message could not be serialized as MessagePack.
+    #[error("failed to encode message: {0}")]
     Encode(String),
-    /// What came is not of the type that this side expects.
-    #[error("the value cannot be read: {0}")]
+    /// The received message does not match the expected type.
+    #[error("failed to decode message: {0}")]
     Decode(String),
 }
 
-/// A call without its answer.
+/// Error returned by a call to an endpoint or a remote actor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CallError {
-    /// The directory knew that it cannot work; nothing was sent.
+    /// No instance could be selected. Nothing was sent.
     #[error(transparent)]
-    Directory(#[from] DirectoryFault),
-    /// Something happened to the request.
+    Directory(#[from] DirectoryError),
+    /// The request itself failed.
     #[error(transparent)]
-    Request(#[from] RequestFault),
+    Request(#[from] RequestError),
 }
 
 impl CallError {
-    /// What may be tried next. The same table as [`StreamError::advice`]; see also [`Self::may_have_acted`].
+    /// Returns whether and how to retry, like [`StreamError::retry_advice`]. See also
+    /// [`Self::may_have_executed`].
     #[must_use]
-    pub fn advice(&self) -> Advice {
+    pub fn advice(&self) -> RetryAdvice {
         match self {
-            Self::Directory(DirectoryFault::Down(_)) => Advice::RetryElsewhere,
-            Self::Directory(DirectoryFault::Stale { wanted, current, .. }) if wanted < current => Advice::RetrySame,
-            Self::Directory(_) => Advice::RetryAfter(NEWS_WAIT_MS),
-            Self::Request(fault) => fault.advice(),
+            Self::Directory(DirectoryError::Down(_)) => RetryAdvice::RetryElsewhere,
+            Self::Directory(DirectoryError::Stale { wanted, current, .. }) if wanted < current => RetryAdvice::RetrySame,
+            Self::Directory(_) => RetryAdvice::RetryAfter(GOSSIP_RETRY_DELAY_MS),
+            Self::Request(rpc_error) => rpc_error.advice(),
         }
     }
 
-    /// Whether the other side may have acted on the request: then only one that may be done twice is worth a retry.
+    /// Returns whether the server may have executed the request. If so, retry only idempotent
+    /// requests.
     #[must_use]
-    pub fn may_have_acted(&self) -> bool {
+    pub fn may_have_executed(&self) -> bool {
         match self {
             Self::Directory(_) => false,
-            Self::Request(fault) => fault.may_have_acted(),
+            Self::Request(rpc_error) => rpc_error.may_have_executed(),
         }
     }
 
-    /// The other side's own words, when it said something.
+    /// Returns the error sent by the server, if any.
     #[must_use]
-    pub fn fault(&self) -> Option<&Fault> {
+    pub fn rpc_error(&self) -> Option<&RpcError> {
         match self {
-            Self::Request(RequestFault::Rejected(fault) | RequestFault::Failed(fault)) => Some(fault),
+            Self::Request(RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error)) => Some(rpc_error),
             _ => None,
         }
     }
 }
 
-impl RequestFault {
-    /// What may be tried next.
+impl RequestError {
+    /// Returns whether and how to retry.
     #[must_use]
-    pub fn advice(&self) -> Advice {
+    pub fn advice(&self) -> RetryAdvice {
         match self {
-            Self::Connect { .. } | Self::Broken(_) | Self::Inactive(_) => Advice::RetryElsewhere,
-            Self::Rejected(fault) | Self::Failed(fault) => fault.advice(),
-            Self::Deadline | Self::Cancelled => Advice::GiveUp,
-            Self::TooLarge { .. } | Self::Encode(_) | Self::Decode(_) => Advice::GiveUp,
+            Self::Connect { .. } | Self::Broken(_) | Self::Inactive(_) => RetryAdvice::RetryElsewhere,
+            Self::Rejected(rpc_error) | Self::Failed(rpc_error) => rpc_error.retry_advice(),
+            Self::Deadline | Self::Cancelled => RetryAdvice::GiveUp,
+            Self::TooLarge { .. } | Self::Encode(_) | Self::Decode(_) => RetryAdvice::GiveUp,
         }
     }
 
-    /// Whether the other side may have acted on the request.
+    /// Returns whether the server may have executed the request.
     #[must_use]
-    pub fn may_have_acted(&self) -> bool {
+    pub fn may_have_executed(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::TooLarge { .. } | Self::Encode(_) => false,
-            // A handler that answers at once refuses and fails in the same way: one that broke had begun.
-            Self::Rejected(fault) => fault.kind == FaultKind::Internal,
+            // A unary handler that fails quickly also appears as a rejection; `Internal` means that
+            // it ran.
+            Self::Rejected(rpc_error) => rpc_error.kind == RpcErrorKind::Internal,
             Self::Failed(_) | Self::Broken(_) | Self::Inactive(_) | Self::Decode(_) => true,
             Self::Deadline | Self::Cancelled => true,
         }
     }
 }
 
-/// A refusal by this program itself, an operator say.
-impl From<Fault> for CallError {
-    fn from(fault: Fault) -> Self {
-        Self::Request(RequestFault::Rejected(fault))
+/// Represents a local rejection, for example by an operator.
+impl From<RpcError> for CallError {
+    fn from(rpc_error: RpcError) -> Self {
+        Self::Request(RequestError::Rejected(rpc_error))
     }
 }
 
 impl From<StreamError> for CallError {
     fn from(error: StreamError) -> Self {
-        let request = match error {
+        let request_error = match error {
             StreamError::UnknownNode(node) | StreamError::Down { node, .. } => {
-                return DirectoryFault::Down(node).into();
+                return DirectoryError::Down(node).into();
             }
-            StreamError::Stale { node, wanted, current } => {
-                return DirectoryFault::Stale { node, wanted, current }.into();
+            StreamError::Stale { node, requested, current } => {
+                return DirectoryError::Stale { node, wanted: requested, current }.into();
             }
-            StreamError::Connect { node, reason } => RequestFault::Connect { node, reason },
-            // Whichever side's clock is first, it is the same deadline.
-            StreamError::Rejected(fault) | StreamError::Failed(fault) if fault.kind == FaultKind::DeadlineExceeded => {
-                RequestFault::Deadline
+            StreamError::Connect { node, reason } => RequestError::Connect { node, reason },
+            // Report the same error whichever side notices the deadline first.
+            StreamError::Rejected(rpc_error) | StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::DeadlineExceeded => {
+                RequestError::Deadline
             }
-            StreamError::Rejected(fault) => RequestFault::Rejected(fault),
-            StreamError::Failed(fault) => RequestFault::Failed(fault),
-            StreamError::Broken(reason) => RequestFault::Broken(reason),
-            StreamError::Inactive(ms) => RequestFault::Inactive(ms),
-            StreamError::Deadline => RequestFault::Deadline,
-            StreamError::Cancelled => RequestFault::Cancelled,
-            StreamError::TooLarge { len, limit } => RequestFault::TooLarge { len, limit },
+            StreamError::Rejected(rpc_error) => RequestError::Rejected(rpc_error),
+            StreamError::Failed(rpc_error) => RequestError::Failed(rpc_error),
+            StreamError::Broken(reason) => RequestError::Broken(reason),
+            StreamError::Inactive(ms) => RequestError::Inactive(ms),
+            StreamError::Deadline => RequestError::Deadline,
+            StreamError::Cancelled => RequestError::Cancelled,
+            StreamError::TooLarge { len, limit } => RequestError::TooLarge { len, limit },
         };
-        request.into()
+        request_error.into()
     }
 }
 
-/// For handlers that call others: what their own asker is told.
-impl From<CallError> for Fault {
+/// Lets a handler propagate the error of a downstream call with `?`.
+impl From<CallError> for RpcError {
     fn from(error: CallError) -> Self {
         let kind = match &error {
-            CallError::Request(RequestFault::Rejected(fault) | RequestFault::Failed(fault)) => return fault.clone(),
-            CallError::Request(RequestFault::Deadline) => FaultKind::DeadlineExceeded,
-            CallError::Request(RequestFault::Encode(_) | RequestFault::Decode(_) | RequestFault::TooLarge { .. }) => {
-                FaultKind::Internal
+            CallError::Request(RequestError::Rejected(rpc_error) | RequestError::Failed(rpc_error)) => return rpc_error.clone(),
+            CallError::Request(RequestError::Deadline) => RpcErrorKind::DeadlineExceeded,
+            CallError::Request(RequestError::Encode(_) | RequestError::Decode(_) | RequestError::TooLarge { .. }) => {
+                RpcErrorKind::Internal
             }
-            _ => FaultKind::Unavailable,
+            _ => RpcErrorKind::Unavailable,
         };
-        Fault::new(kind, error.to_string())
+        RpcError::new(kind, error.to_string())
     }
 }
 
@@ -215,30 +215,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_follows_what_may_have_happened_to_the_request() {
+    fn errors_are_classified_for_retry() {
         let node = NodeId::new("a").unwrap();
         let advice = |error: StreamError| {
             let error = CallError::from(error);
-            (error.advice(), error.may_have_acted())
+            (error.advice(), error.may_have_executed())
         };
-        assert_eq!(advice(StreamError::UnknownNode(node.clone())), (Advice::RetryElsewhere, false));
-        assert_eq!(advice(StreamError::Connect { node, reason: "refused".into() }), (Advice::RetryElsewhere, false));
-        let full = Fault::new(FaultKind::Overloaded, "full").retry_after_ms(5);
-        assert_eq!(advice(StreamError::Rejected(full.clone())), (Advice::RetryElsewhere, false));
-        assert_eq!(advice(StreamError::Failed(full)), (Advice::RetryElsewhere, true));
-        let broke = Fault::new(FaultKind::Internal, "panic");
-        assert_eq!(advice(StreamError::Rejected(broke)), (Advice::RetryElsewhere, true), "it had begun");
-        assert_eq!(advice(StreamError::Broken("cut".into())), (Advice::RetryElsewhere, true));
-        let wrong = Fault::new(FaultKind::Invalid, "no");
-        assert_eq!(advice(StreamError::Rejected(wrong)), (Advice::GiveUp, false));
-        assert_eq!(advice(StreamError::Deadline), (Advice::GiveUp, true));
+        assert_eq!(advice(StreamError::UnknownNode(node.clone())), (RetryAdvice::RetryElsewhere, false));
+        assert_eq!(advice(StreamError::Connect { node, reason: "refused".into() }), (RetryAdvice::RetryElsewhere, false));
+        let overloaded = RpcError::new(RpcErrorKind::Overloaded, "full").retry_after_ms(5);
+        assert_eq!(advice(StreamError::Rejected(overloaded.clone())), (RetryAdvice::RetryElsewhere, false));
+        assert_eq!(advice(StreamError::Failed(overloaded)), (RetryAdvice::RetryElsewhere, true));
+        let internal = RpcError::new(RpcErrorKind::Internal, "panic");
+        assert_eq!(advice(StreamError::Rejected(internal)), (RetryAdvice::RetryElsewhere, true), "the handler had started");
+        assert_eq!(advice(StreamError::Broken("cut".into())), (RetryAdvice::RetryElsewhere, true));
+        let invalid = RpcError::new(RpcErrorKind::Invalid, "no");
+        assert_eq!(advice(StreamError::Rejected(invalid)), (RetryAdvice::GiveUp, false));
+        assert_eq!(advice(StreamError::Deadline), (RetryAdvice::GiveUp, true));
     }
 
     #[test]
-    fn a_fault_of_another_node_keeps_its_kind_on_the_way_back() {
-        let fault = Fault::new(FaultKind::Invalid, "no such word");
-        assert_eq!(Fault::from(CallError::from(StreamError::Rejected(fault.clone()))), fault);
+    fn propagated_error_keeps_its_kind() {
+        let rpc_error = RpcError::new(RpcErrorKind::Invalid, "unknown key");
+        assert_eq!(RpcError::from(CallError::from(StreamError::Rejected(rpc_error.clone()))), rpc_error);
         let down = CallError::from(StreamError::UnknownNode(NodeId::new("a").unwrap()));
-        assert_eq!(Fault::from(down).kind, FaultKind::Unavailable);
+        assert_eq!(RpcError::from(down).kind, RpcErrorKind::Unavailable);
     }
 }

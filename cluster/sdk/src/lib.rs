@@ -1,23 +1,23 @@
-//! The programming model: endpoints, clients, actors, groups and pipelines on a [`Mesh`].
+//! The Starling SDK: typed endpoints, clients, actors, process groups and pipelines on a [`Mesh`].
 //!
-//! Built on streams, the directory and control operations; it adds types, choice of an instance, retries and
-//! supervision by name. Called by programs through the `starling` crate. Never: opens a socket or keeps a member list.
+//! Adds serialization, load balancing, retries and supervision to the cluster's streams and service
+//! directory. Applications use it through the `starling` crate.
 //!
-//! | a program wants to | it takes |
+//! | Task | API |
 //! |---|---|
-//! | join | [`Mesh::join`] with a [`JoinConfig`] |
-//! | answer requests | [`Endpoint::serve`], [`Endpoint::serve_stream`], [`Endpoint::serve_duplex`], [`Endpoint::serve_actor`] |
-//! | ask | [`Endpoint::client`]: [`Client::unary`], [`Client::stream`], [`Client::duplex`] |
-//! | keep something running | [`Mesh::spawn`] with an [`Actor`] |
-//! | start it on another node | [`Mesh::register_factory`] there, [`Mesh::spawn_on`] here, with a [`Lifetime`] |
-//! | ask it, tell it, follow it | [`RemoteActor::ask`], [`RemoteActor::tell`], [`RemoteActor::monitor`] |
-//! | know who offers what | [`Mesh::list_instances`], [`Endpoint::watch`] |
-//! | speak to all of a kind | [`Mesh::group`] |
-//! | change requests and answers on their way | [`Operator`] |
+//! | Join a cluster | [`Mesh::join`], [`JoinConfig`] |
+//! | Serve requests | [`Endpoint::serve`], [`Endpoint::serve_stream`], [`Endpoint::serve_duplex`], [`Endpoint::serve_actor`] |
+//! | Call an endpoint | [`Endpoint::client`], then [`Client::unary`], [`Client::stream`] or [`Client::duplex`] |
+//! | Spawn a supervised actor | [`Mesh::spawn`], [`Actor`] |
+//! | Spawn an actor remotely | [`Mesh::register_factory`] on the target, then [`Mesh::spawn_on`]; see [`Lifetime`] |
+//! | Message or monitor an actor | [`RemoteActor::call`], [`RemoteActor::send`], [`RemoteActor::monitor`] |
+//! | Discover instances | [`Mesh::list_instances`], [`Endpoint::watch`] |
+//! | Broadcast to a process group | [`Mesh::group`] |
+//! | Add middleware | [`Operator`] |
 //!
-//! Bodies are MessagePack with field names, so both sides may gain fields with defaults. The [`current_call`] of a
-//! handler crosses every hop: a call made inside a handler takes over its request id, trace, attempt, tenant, priority,
-//! baggage and deadline.
+//! Messages are encoded as MessagePack with field names, so either side can add fields that have
+//! defaults. A call made inside a handler inherits the request ID, trace context, attempt, tenant,
+//! priority, baggage and deadline of the [`current_call`].
 #![forbid(unsafe_code)]
 
 mod actor;
@@ -39,7 +39,7 @@ mod tests;
 
 pub use actor::local::Actor;
 pub use actor::local::ActorHandle;
-pub use client::response_stream::Answers;
+pub use client::response_stream::ResponseStream;
 pub use client::response_stream::Duplex;
 pub use context::CallInfo;
 pub use context::current_call;
@@ -51,8 +51,8 @@ pub use endpoint::Component;
 pub use endpoint::Endpoint;
 pub use endpoint::Namespace;
 pub use error::CallError;
-pub use error::DirectoryFault;
-pub use error::RequestFault;
+pub use error::DirectoryError;
+pub use error::RequestError;
 pub use group::Group;
 pub use group::GroupMember;
 pub use typed_stream::Receiver;
@@ -63,10 +63,10 @@ pub use discovery::instances::InstanceView;
 pub use actor::monitor::ActorEvent;
 pub use actor::monitor::Monitor;
 pub use actor::lifecycle::StopReason;
-pub use server::duplex::Opening;
+pub use server::duplex::IncomingDuplex;
 pub use client::picker::Candidate;
 pub use client::picker::Picker;
-pub use pipeline::Below;
+pub use pipeline::InnerService;
 pub use pipeline::Operator;
 pub use pipeline::Pipeline;
 pub use pipeline::Service;
@@ -78,6 +78,6 @@ pub use actor::remote::SpawnOptions;
 pub use server::registration::ServeError;
 pub use server::registration::ServedEndpoint;
 pub use actor::protocol::SpawnError;
-pub use actor::outbox::TellError;
+pub use actor::outbox::SendError;
 pub use discovery::watch::InstanceWatch;
 pub use mesh::Mesh;

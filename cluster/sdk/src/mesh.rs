@@ -13,8 +13,8 @@ use serde_bytes::ByteBuf;
 use starling_cluster::config::ClusterConfig;
 use starling_cluster::mesh::ClusterError;
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_ids::EndpointName;
 use starling_ids::NameError;
 use starling_ids::NodeId;
@@ -23,15 +23,15 @@ use tokio::time::Instant;
 use crate::actor::local::Actor;
 use crate::actor::local::ActorHandle;
 use crate::actor::owner::Owner;
-use crate::actor::registry::Programs;
+use crate::actor::registry::SdkRegistry;
 use crate::actor::remote::Lifetime;
 use crate::actor::remote::RemoteActor;
 use crate::actor::remote::SpawnOptions;
-use crate::actor::spawn::Birth;
+use crate::actor::spawn::SpawnParams;
 use crate::actor::protocol::OP_SPAWN;
 use crate::actor::protocol::SpawnError;
 use crate::actor::protocol::SpawnRequest;
-use crate::actor::protocol::endpoint_of;
+use crate::actor::protocol::actor_endpoint;
 use crate::actor::spawn::install;
 use crate::actor::spawn::spawn_named;
 use crate::codec::decode_request;
@@ -40,14 +40,14 @@ use crate::discovery::instances;
 use crate::discovery::instances::InstanceView;
 use crate::discovery::watch::InstanceWatch;
 use crate::endpoint::Namespace;
-use crate::discovery::instances::RESERVED;
+use crate::discovery::instances::RESERVED_NAMESPACE;
 use crate::group::Group;
 use crate::server::drain::DrainState;
 
 /// A running node with the SDK attached. Cheap to clone.
 ///
-/// Dereferences to the [core handle](CoreMesh), which provides membership, raw streams and shutdown. Dropping the last
-/// clone leaves the node running: call [`leave`](CoreMesh::leave).
+/// Dereferences to the [core handle](CoreMesh), which provides membership, raw streams and
+/// shutdown. Dropping the last clone leaves the node running: call [`leave`](CoreMesh::leave).
 #[derive(Debug, Clone)]
 pub struct Mesh(CoreMesh);
 
@@ -60,20 +60,26 @@ impl Deref for Mesh {
 }
 
 impl Mesh {
-    /// Attaches the SDK to a running node, which then accepts remote spawn, stop and monitor requests.
+    /// Attaches the SDK to a running node, which then accepts remote spawn, stop and monitor
+    /// requests.
     ///
     /// Idempotent: all handles to one node share their actors, factories and drain state.
     #[must_use]
     pub fn attach(core: &CoreMesh) -> Self {
-        // Created eagerly, so that a node that leaves before serving anything still rejects later registrations.
-        DrainState::of(core);
+        // Created eagerly, so that a node that leaves before serving anything still rejects later
+        // registrations.
+        DrainState::from_mesh(core);
         install(core);
         Self(core.clone())
     }
 
-    /// Joins a cluster through the seeds of a [`crate::JoinConfig`] (or [`ClusterConfig`]), or begins one when there are none.
+    /// Starts a node from a [`crate::JoinConfig`] or [`ClusterConfig`] and joins its seeds. Without
+    /// seeds, starts a new cluster.
     ///
-    /// Returns as soon as the node answers; other members appear as gossip finds them. An error names the field.
+    /// Returns once the node is listening. Other members appear as gossip discovers them.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid or the node cannot start.
     pub async fn join<C>(config: C) -> Result<Self, ClusterError>
     where
         C: TryInto<ClusterConfig>,
@@ -82,72 +88,78 @@ impl Mesh {
         Ok(Self::attach(&CoreMesh::start(config.try_into()?).await?))
     }
 
-    /// Begins the name of an endpoint: 1 to 48 of `a-z 0-9 . _ -`. `starling` is reserved.
+    /// Returns a namespace. Names have 1 to 48 characters from `a-z 0-9 . _ -`; `starling` is
+    /// reserved.
     pub fn namespace(&self, name: &str) -> Result<Namespace, NameError> {
-        if name == RESERVED {
-            let rule = "this namespace belongs to the product; take another";
+        if name == RESERVED_NAMESPACE {
+            let rule = "this namespace is reserved for Starling";
             return Err(NameError { field: "namespace", value: name.to_owned(), rule });
         }
         EndpointName::new(&format!("{name}/c/e"))?;
         Ok(Namespace { mesh: self.0.clone(), name: name.to_owned() })
     }
 
-    /// Every instance of every endpoint that this node knows, sorted by (endpoint, node).
+    /// Returns all instances in the local directory, sorted by (endpoint, node).
     #[must_use]
     pub fn list_instances(&self) -> Vec<InstanceView> {
-        instances::list(&self.current(), |_| true)
+        instances::list(&self.current_snapshot(), |_| true)
     }
 
-    /// Follows all instances.
+    /// Watches the instances of all endpoints.
     #[must_use]
     pub fn watch_instances(&self) -> InstanceWatch {
         InstanceWatch::new(self, |_| true)
     }
 
-    /// A group by its name, 1 to 48 of `a-z 0-9 . _ -`, with the types that its members speak.
+    /// Returns a process group. Names have 1 to 48 characters from `a-z 0-9 . _ -`.
     pub fn group<Req, Resp>(&self, name: &str) -> Result<Group<Req, Resp>, NameError> {
         EndpointName::new(&format!("group/{name}/e"))?;
         Ok(Group::new(self, name))
     }
 
-    /// Starts an actor under `programs/NAME`; `make` builds it for each of its lives. The name is 1 to 48 of
-    /// `a-z 0-9 . _ -`, unique on this node. Other nodes reach it with [`Mesh::actor_on`].
+    /// Spawns a supervised actor at `programs/NAME`, calling `constructor` on every start and
+    /// restart.
+    ///
+    /// The name must be unique on this node and have 1 to 48 characters from `a-z 0-9 . _ -`. Other
+    /// nodes reach the actor with [`Mesh::actor_on`].
     pub async fn spawn<A: Actor>(
         &self,
         name: &str,
         restart: Restart,
-        make: impl Fn() -> A + Send + Sync + 'static,
+        constructor: impl Fn() -> A + Send + Sync + 'static,
     ) -> Result<ActorHandle<A>, SpawnError> {
-        let birth = Birth { restart, id: rand::random(), owner: None };
-        spawn_named(self, name, birth, Arc::new(move || Ok(make()))).await
+        let params = SpawnParams { restart, id: rand::random(), owner: None };
+        spawn_named(self, name, params, Arc::new(move || Ok(constructor()))).await
     }
 
-    /// Lets other nodes start actors here by the name of a factory and arguments. `make` builds the actor for each of
-    /// its lives; a fault is told to who asked. A factory of the same name is replaced.
-    pub fn register_factory<Args, A>(&self, name: &str, make: impl Fn(Args) -> Result<A, Fault> + Send + Sync + 'static)
+    /// Registers a factory for [`Mesh::spawn_on`], replacing any factory of the same name.
+    ///
+    /// `constructor` runs on every start and restart. An error on the first start is returned to
+    /// the spawner.
+    pub fn register_factory<Args, A>(&self, name: &str, constructor: impl Fn(Args) -> Result<A, RpcError> + Send + Sync + 'static)
     where
         Args: DeserializeOwned + Send + 'static,
         A: Actor,
     {
-        let make = Arc::new(make);
-        let factory = move |mesh: CoreMesh, request: SpawnRequest| -> BoxFuture<'static, Result<(), Fault>> {
-            let make = make.clone();
+        let constructor = Arc::new(constructor);
+        let factory = move |mesh: CoreMesh, request: SpawnRequest| -> BoxFuture<'static, Result<(), RpcError>> {
+            let constructor = constructor.clone();
             async move {
                 let SpawnRequest { name, id, args, restart, owner, .. } = request;
-                // Read once here, so that a wrong argument is told as such; and again for each life.
+                // Reject malformed arguments before spawning. Each start decodes its own copy.
                 decode_request::<Args>(&args)?;
-                let begin = move || make(decode_request(&args)?);
-                let birth = Birth { restart: restart.into(), id, owner };
-                spawn_named(&mesh, &name, birth, Arc::new(begin)).await?;
+                let construct = move || constructor(decode_request(&args)?);
+                let params = SpawnParams { restart: restart.into(), id, owner };
+                spawn_named(&mesh, &name, params, Arc::new(construct)).await?;
                 Ok(())
             }
             .boxed()
         };
-        Programs::of(self).add_factory(name, Arc::new(factory));
+        SdkRegistry::from_mesh(self).add_factory(name, Arc::new(factory));
     }
 
-    /// Starts an actor on a node (also on this one) with a factory that it has registered. Resolves when the actor
-    /// runs there. It ends with whoever starts it ([`Lifetime::Linked`]).
+    /// Spawns an actor from a factory registered on `node`, which may be the local node. Resolves
+    /// once the actor is running. The actor is [linked](Lifetime::Linked) to the caller.
     pub async fn spawn_on<A: Actor>(
         &self,
         node: &NodeId,
@@ -157,7 +169,7 @@ impl Mesh {
         self.spawn_on_with(node, factory, args, SpawnOptions::default()).await
     }
 
-    /// The same with a name, a restart policy, a lifetime and a limit of the caller's.
+    /// Like [`Self::spawn_on`], with explicit [`SpawnOptions`].
     pub async fn spawn_on_with<A: Actor>(
         &self,
         node: &NodeId,
@@ -167,9 +179,9 @@ impl Mesh {
     ) -> Result<RemoteActor<A>, SpawnError> {
         let id: u64 = rand::random();
         let name = options.name.unwrap_or_else(|| format!("{factory}-{:08x}", id >> 32));
-        endpoint_of(&name)?;
+        actor_endpoint(&name)?;
         let owner = Owner::current(self);
-        // An actor that this node starts on itself ends with the node anyway.
+        // An actor needs no link to its own node.
         let linked = options.lifetime == Lifetime::Linked && (owner.actor.is_some() || node != self.node());
         let request = encode_reply(&SpawnRequest {
             factory: factory.to_owned(),
@@ -179,39 +191,39 @@ impl Mesh {
             args: ByteBuf::from(Vec::from(encode_reply(args)?)),
             owner: linked.then_some(owner),
         })?;
-        let deadline = Instant::now() + options.limit;
+        let deadline = Instant::now() + options.timeout;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.call(node, OP_SPAWN, request.clone(), left).await {
-                Ok(reply) => return Ok(RemoteActor::at(self, node, decode_request(&reply)?, name)?),
-                // The question may have been acted on; the same id asked again starts no second actor.
-                Err(fault) if fault.kind == FaultKind::Unavailable && Instant::now() < deadline => {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.call(node, OP_SPAWN, request.clone(), remaining).await {
+                Ok(reply) => return Ok(RemoteActor::new(self, node, decode_request(&reply)?, name)?),
+                // Safe to retry: the target deduplicates by `id`.
+                Err(error) if error.kind == RpcErrorKind::Unavailable && Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                Err(fault) => return Err(fault.into()),
+                Err(error) => return Err(error.into()),
             }
         }
     }
 
-    /// Waits until a node is a member. `NotFound` when it is none within `limit`.
-    pub async fn wait_for_node(&self, node: &NodeId, limit: Duration) -> Result<(), Fault> {
+    /// Waits until `node` is a cluster member. Fails with `NotFound` on timeout.
+    pub async fn wait_for_node(&self, node: &NodeId, timeout: Duration) -> Result<(), RpcError> {
         let mut snapshots = self.watch();
-        let seen = tokio::time::timeout(limit, snapshots.wait_for(|snapshot| snapshot.node(node).is_some())).await;
-        match seen {
+        let result = tokio::time::timeout(timeout, snapshots.wait_for(|snapshot| snapshot.node(node).is_some())).await;
+        match result {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(Fault::new(FaultKind::NotFound, format!("node {node} is not a member"))),
+            _ => Err(RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member"))),
         }
     }
 
-    /// The actor that runs, or will run, under `name` on a node in its present life. `NotFound` when the node is not a
-    /// member. Whether there is such an actor shows when it is asked.
+    /// Returns a handle to the named actor on the current incarnation of `node`, without checking
+    /// that the actor exists. Fails with `NotFound` if the node is not a member.
     pub fn actor_on<A: Actor>(&self, node: &NodeId, name: &str) -> Result<RemoteActor<A>, SpawnError> {
         let incarnation = if node == self.node() {
             Some(self.incarnation())
         } else {
             self.snapshot().node(node).map(|view| view.record.incarnation)
         };
-        let unknown = || Fault::new(FaultKind::NotFound, format!("node {node} is not a member"));
-        Ok(RemoteActor::at(self, node, incarnation.ok_or_else(unknown)?, name.to_owned())?)
+        let unknown = || RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member"));
+        Ok(RemoteActor::new(self, node, incarnation.ok_or_else(unknown)?, name.to_owned())?)
     }
 }

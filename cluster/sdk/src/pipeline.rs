@@ -1,8 +1,8 @@
-//! Operators around an endpoint: each sees the request on its way in and the answers, or the failure, on their way out.
+//! Composable middleware for streaming calls, in the style of tower.
 //!
-//! Called by programs. A [`Service`] is anything that turns a request into answers: a [`Client`] of a remote endpoint, a
-//! local function ([`service_fn`]), or an operator over another service. A pipeline does not know which, so it is the
-//! same locally and remotely, before an endpoint and behind one: [`crate::Endpoint::serve_service`] puts one there.
+//! A [`Service`] is a [`Client`], a local function ([`service_fn`]) or an [`Operator`] wrapping
+//! another service. The same pipeline can run in the client or, through
+//! [`crate::Endpoint::serve_service`], in the server.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -13,110 +13,115 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::RequestFault;
-use crate::client::response_stream::Answers;
+use crate::RequestError;
+use crate::client::response_stream::ResponseStream;
 use crate::client::Client;
 use crate::error::CallError;
-use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::RpcError;
 
-/// Turns a request into answers.
+/// An asynchronous function from a request to a stream of responses.
 pub trait Service: Send + Sync + 'static {
-    /// What goes in.
+    /// The request type.
     type Request: Send + 'static;
-    /// What comes out, any number of them.
+    /// The item type of the response stream.
     type Response: Send + 'static;
-    /// Resolves when the request was taken, or was refused. Dropping the answers cancels it.
-    fn call(&self, request: Self::Request) -> BoxFuture<'static, Result<Answers<Self::Response>, CallError>>;
+    /// Resolves once the request is accepted or rejected. Dropping the stream cancels the call.
+    fn call(&self, request: Self::Request) -> BoxFuture<'static, Result<ResponseStream<Self::Response>, CallError>>;
 }
 
-/// One step of a pipeline, in front of whatever is below it.
+/// Middleware that wraps a [`Service`] and can transform its requests, responses and errors.
 ///
 /// ```
 /// use futures::StreamExt;
-/// use starling_sdk::{Answers, Below, CallError, Operator};
-/// use starling_cluster::transport::stream::{Fault, FaultKind};
+/// use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+/// use starling_sdk::{CallError, InnerService, Operator, ResponseStream};
 ///
-/// /// Trims the request, refuses an empty one, answers "ping" itself, and ends each answer with a full stop.
-/// struct Polite;
+/// /// Rejects blank requests, handles "ping" locally and appends a period to each response.
+/// struct Punctuate;
 ///
-/// impl Operator for Polite {
+/// impl Operator for Punctuate {
 ///     type Request = String;
 ///     type Response = String;
 ///     type InnerRequest = String;
 ///     type InnerResponse = String;
 ///
-///     async fn call(&self, request: String, below: Below<String, String>) -> Result<Answers<String>, CallError> {
+///     async fn call(
+///         &self,
+///         request: String,
+///         inner: InnerService<String, String>,
+///     ) -> Result<ResponseStream<String>, CallError> {
 ///         let request = request.trim().to_owned();
 ///         match request.as_str() {
-///             "" => Err(Fault::new(FaultKind::Invalid, "say something").into()),
-///             "ping" => Ok(Answers::once("pong.".to_owned())),
+///             "" => Err(RpcError::new(RpcErrorKind::Invalid, "empty request").into()),
+///             "ping" => Ok(ResponseStream::once("pong.".to_owned())),
 ///             _ => {
-///                 let answers = below.call(request).await?;
-///                 Ok(Answers::new(answers.map(|answer| Ok(answer? + "."))))
+///                 let responses = inner.call(request).await?;
+///                 Ok(ResponseStream::new(responses.map(|response| Ok(response? + "."))))
 ///             }
 ///         }
 ///     }
 /// }
 /// ```
 pub trait Operator: Send + Sync + 'static {
-    /// What it takes.
+    /// The request type accepted from callers.
     type Request: Send + 'static;
-    /// What it gives back.
+    /// The response type returned to callers.
     type Response: Send + 'static;
-    /// What the service below takes.
+    /// The inner service's request type.
     type InnerRequest: Send + 'static;
-    /// What the service below gives back.
+    /// The inner service's response type.
     type InnerResponse: Send + 'static;
 
-    /// Answers one request, asking below as often as it needs to: not at all, once, or again after a failure. An error
-    /// before the answers refuses the request; one among them ends them.
+    /// Handles a request, calling `inner` zero or more times. Returning an error rejects the
+    /// request, and an error item ends the stream.
     fn call(
         &self,
         request: Self::Request,
-        below: Below<Self::InnerRequest, Self::InnerResponse>,
-    ) -> impl Future<Output = Result<Answers<Self::Response>, CallError>> + Send;
+        inner: InnerService<Self::InnerRequest, Self::InnerResponse>,
+    ) -> impl Future<Output = Result<ResponseStream<Self::Response>, CallError>> + Send;
 
-    /// This operator in front of a service.
-    fn over<S>(self, service: S) -> Pipeline<Self>
+    /// Wraps `service` in this operator.
+    fn layer<S>(self, service: S) -> Pipeline<Self>
     where
         Self: Sized,
         S: Service<Request = Self::InnerRequest, Response = Self::InnerResponse>,
     {
-        Pipeline { operator: Arc::new(self), below: Below(Arc::new(service)) }
+        Pipeline { operator: Arc::new(self), inner: InnerService(Arc::new(service)) }
     }
 }
 
-/// What an operator stands in front of. Cheap to clone.
-pub struct Below<Req, Resp>(Arc<dyn Service<Request = Req, Response = Resp>>);
+/// The service that an [`Operator`] wraps. Cheap to clone.
+pub struct InnerService<Req, Resp>(Arc<dyn Service<Request = Req, Response = Resp>>);
 
-impl<Req, Resp> Clone for Below<Req, Resp> {
+impl<Req, Resp> Clone for InnerService<Req, Resp> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<Req, Resp> std::fmt::Debug for Below<Req, Resp> {
+impl<Req, Resp> std::fmt::Debug for InnerService<Req, Resp> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Below")
+        f.write_str("InnerService")
     }
 }
 
-impl<Req: Send + 'static, Resp: Send + 'static> Below<Req, Resp> {
-    /// Hands a request on. Resolves when it was taken, or was refused.
-    pub async fn call(&self, request: Req) -> Result<Answers<Resp>, CallError> {
+impl<Req: Send + 'static, Resp: Send + 'static> InnerService<Req, Resp> {
+    /// Forwards a request. Resolves once it is accepted or rejected.
+    pub async fn call(&self, request: Req) -> Result<ResponseStream<Resp>, CallError> {
         self.0.call(request).await
     }
 }
 
-/// An operator in front of a service; itself a service, so pipelines nest. Cheap to clone.
+/// An [`Operator`] combined with its inner service. Implements [`Service`], so pipelines nest.
+/// Cheap to clone.
 pub struct Pipeline<O: Operator> {
     operator: Arc<O>,
-    below: Below<O::InnerRequest, O::InnerResponse>,
+    inner: InnerService<O::InnerRequest, O::InnerResponse>,
 }
 
 impl<O: Operator> Clone for Pipeline<O> {
     fn clone(&self) -> Self {
-        Self { operator: self.operator.clone(), below: self.below.clone() }
+        Self { operator: self.operator.clone(), inner: self.inner.clone() }
     }
 }
 
@@ -130,9 +135,9 @@ impl<O: Operator> Service for Pipeline<O> {
     type Request = O::Request;
     type Response = O::Response;
 
-    fn call(&self, request: O::Request) -> BoxFuture<'static, Result<Answers<O::Response>, CallError>> {
-        let (operator, below) = (self.operator.clone(), self.below.clone());
-        async move { operator.call(request, below).await }.boxed()
+    fn call(&self, request: O::Request) -> BoxFuture<'static, Result<ResponseStream<O::Response>, CallError>> {
+        let (operator, inner) = (self.operator.clone(), self.inner.clone());
+        async move { operator.call(request, inner).await }.boxed()
     }
 }
 
@@ -144,16 +149,16 @@ where
     type Request = Req;
     type Response = Resp;
 
-    fn call(&self, request: Req) -> BoxFuture<'static, Result<Answers<Resp>, CallError>> {
+    fn call(&self, request: Req) -> BoxFuture<'static, Result<ResponseStream<Resp>, CallError>> {
         let client = self.clone();
         async move { client.stream(&request).await }.boxed()
     }
 }
 
-/// A local function as a service; made by [`service_fn`].
+/// The [`Service`] returned by [`service_fn`].
 pub struct ServiceFn<Req, F> {
     function: F,
-    _of: PhantomData<fn(Req)>,
+    _marker: PhantomData<fn(Req)>,
 }
 
 impl<Req, F> std::fmt::Debug for ServiceFn<Req, F> {
@@ -162,14 +167,14 @@ impl<Req, F> std::fmt::Debug for ServiceFn<Req, F> {
     }
 }
 
-/// A service from a function that returns a stream of answers.
+/// Creates a [`Service`] from an async function that returns a stream.
 pub fn service_fn<Req, Resp, F, Fut, S>(function: F) -> ServiceFn<Req, F>
 where
     F: Fn(Req) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<S, Fault>> + Send + 'static,
-    S: futures::Stream<Item = Result<Resp, Fault>> + Send + 'static,
+    Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
+    S: futures::Stream<Item = Result<Resp, RpcError>> + Send + 'static,
 {
-    ServiceFn { function, _of: PhantomData }
+    ServiceFn { function, _marker: PhantomData }
 }
 
 impl<Req, Resp, F, Fut, S> Service for ServiceFn<Req, F>
@@ -177,18 +182,18 @@ where
     Req: Send + 'static,
     Resp: Send + 'static,
     F: Fn(Req) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<S, Fault>> + Send + 'static,
-    S: futures::Stream<Item = Result<Resp, Fault>> + Send + 'static,
+    Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
+    S: futures::Stream<Item = Result<Resp, RpcError>> + Send + 'static,
 {
     type Request = Req;
     type Response = Resp;
 
-    fn call(&self, request: Req) -> BoxFuture<'static, Result<Answers<Resp>, CallError>> {
-        let answers = (self.function)(request);
+    fn call(&self, request: Req) -> BoxFuture<'static, Result<ResponseStream<Resp>, CallError>> {
+        let responses = (self.function)(request);
         async move {
-            let failed = |fault| CallError::Request(RequestFault::Failed(fault));
-            let answers = answers.await?;
-            Ok(Answers::new(answers.map(move |answer| answer.map_err(failed))))
+            let failed = |error| CallError::Request(RequestError::Failed(error));
+            let responses = responses.await?;
+            Ok(ResponseStream::new(responses.map(move |response| response.map_err(failed))))
         }
         .boxed()
     }

@@ -1,7 +1,4 @@
-//! Typed halves of a stream: values instead of frames.
-//!
-//! Handed to duplex handlers and to callers. A [`Sender`] that is dropped without [`Sender::end`] breaks its
-//! direction, except in a handler, whose return ends it. Bounds: those of the stream below.
+//! Typed send and receive halves of a stream.
 
 use std::marker::PhantomData;
 
@@ -12,54 +9,57 @@ use tokio::sync::oneshot;
 use crate::codec::decode;
 use crate::codec::encode;
 use crate::error::CallError;
-use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::RpcError;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
 
-/// Sends values of one type.
+/// The send half of a typed stream.
+///
+/// In a client, dropping it without calling [`Self::end`] aborts this direction. In a handler, the
+/// handler's result determines how the stream ends.
 #[derive(Debug)]
 pub struct Sender<T> {
     tx: Option<StreamTx>,
-    /// Where the stream's half goes when a handler is done with it; none on the caller's side.
-    home: Option<oneshot::Sender<StreamTx>>,
-    _of: PhantomData<fn(T)>,
+    /// Receives `tx` on drop. `None` on the client side.
+    return_to: Option<oneshot::Sender<StreamTx>>,
+    _marker: PhantomData<fn(T)>,
 }
 
 impl<T: Serialize> Sender<T> {
     pub(crate) fn new(tx: StreamTx) -> Self {
-        Self { tx: Some(tx), home: None, _of: PhantomData }
+        Self { tx: Some(tx), return_to: None, _marker: PhantomData }
     }
 
-    /// One whose half comes back when it is dropped, so that the handler's outcome decides how the direction ends.
-    pub(crate) fn on_loan(tx: StreamTx) -> (Self, oneshot::Receiver<StreamTx>) {
-        let (home, back) = oneshot::channel();
-        (Self { tx: Some(tx), home: Some(home), _of: PhantomData }, back)
+    /// Creates a sender that returns `tx` on drop, so that the handler's result can end the stream.
+    pub(crate) fn with_return_channel(tx: StreamTx) -> (Self, oneshot::Receiver<StreamTx>) {
+        let (return_to, returned_tx) = oneshot::channel();
+        (Self { tx: Some(tx), return_to: Some(return_to), _marker: PhantomData }, returned_tx)
     }
 
-    /// Sends one value; waits while the reader is behind.
+    /// Sends a value, waiting under backpressure.
     pub async fn send(&self, value: &T) -> Result<(), CallError> {
         let frame = encode(value)?;
         match &self.tx {
             Some(tx) => Ok(tx.send(frame).await?),
-            None => Err(crate::RequestFault::Cancelled.into()),
+            None => Err(crate::RequestError::Cancelled.into()),
         }
     }
 
-    /// No value will follow.
+    /// Closes this direction successfully.
     pub fn end(mut self) {
         if let Some(tx) = self.tx.take() {
             tx.end();
         }
     }
 
-    /// Ends with a failure that the other side reads.
-    pub fn fail(mut self, fault: Fault) {
+    /// Closes this direction with an error, which the peer receives.
+    pub fn fail(mut self, error: RpcError) {
         if let Some(tx) = self.tx.take() {
-            tx.fail(fault);
+            tx.fail(error);
         }
     }
 
-    /// Resolves when the other side reads no more.
+    /// Waits until the peer stops reading.
     pub async fn closed(&self) {
         if let Some(tx) = &self.tx {
             tx.cancelled().await;
@@ -69,26 +69,26 @@ impl<T: Serialize> Sender<T> {
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        if let (Some(tx), Some(home)) = (self.tx.take(), self.home.take()) {
-            // A handler that was itself dropped waits for nothing: the half breaks its direction.
-            drop(home.send(tx));
+        if let (Some(tx), Some(return_to)) = (self.tx.take(), self.return_to.take()) {
+            // If the handler was canceled, this drops `tx` and aborts the stream.
+            drop(return_to.send(tx));
         }
     }
 }
 
-/// Receives values of one type.
+/// The receive half of a typed stream.
 #[derive(Debug)]
 pub struct Receiver<T> {
     rx: StreamRx,
-    _of: PhantomData<fn() -> T>,
+    _marker: PhantomData<fn() -> T>,
 }
 
 impl<T: DeserializeOwned> Receiver<T> {
     pub(crate) fn new(rx: StreamRx) -> Self {
-        Self { rx, _of: PhantomData }
+        Self { rx, _marker: PhantomData }
     }
 
-    /// The next value; `None` after a clean end. After an error there is nothing more.
+    /// Returns the next value, or `None` at the end of the stream. Stream errors are final.
     pub async fn next(&mut self) -> Option<Result<T, CallError>> {
         let frame = match self.rx.recv().await? {
             Ok(frame) => frame,

@@ -1,9 +1,9 @@
-//! Programs under fire: three nodes call one another in every way while nodes are killed and come back and actors die.
+//! Chaos test: three nodes make every kind of call while nodes and actors crash and restart.
 //!
-//! Every call must end, with an answer or a typed error; when the fire is over, all ways work again, and what is counted
-//! as open is back at zero. A process of its own, because gauges are counted per process. `STARLING_CHAOS_ROUNDS` sets
-//! the number of deaths.
-#![allow(clippy::unwrap_used)] // the helpers of a test are test code
+//! Every call must complete with a response or a typed error. Afterwards, calls must succeed and
+//! the in-flight gauges must return to zero. This is a separate binary because metrics are
+//! process-wide. `STARLING_CHAOS_ROUNDS` sets the number of injected faults.
+#![allow(clippy::unwrap_used)] // Test helpers may unwrap.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -35,30 +35,27 @@ use starling_sdk::RemoteActor;
 use starling_sdk::Sender;
 use starling_sdk::ServedEndpoint;
 use starling_sdk::SpawnOptions;
-use starling_sdk::TellError;
+use starling_sdk::SendError;
 use starling_sdk::current_call;
 use starling_sdk::emit;
 use starling_cluster::security::ClusterKey;
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Longest wait for any state.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Time allowed for each call.
-const CALL_MAX: Duration = Duration::from_secs(3);
-/// A call that has not ended by then hangs.
-const HANGS: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(90);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sums of all gauges, by name.
 #[derive(Clone, Default)]
 struct Gauges(Arc<Mutex<BTreeMap<String, f64>>>);
 
-struct OneGauge(Gauges, String);
+struct NamedGauge(Gauges, String);
 
-impl GaugeFn for OneGauge {
+impl GaugeFn for NamedGauge {
     fn increment(&self, value: f64) {
         *self.0.0.lock().unwrap().entry(self.1.clone()).or_default() += value;
     }
@@ -80,7 +77,7 @@ impl Recorder for Gauges {
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(Arc::new(OneGauge(self.clone(), key.name().to_owned())))
+        Gauge::from_arc(Arc::new(NamedGauge(self.clone(), key.name().to_owned())))
     }
 
     fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
@@ -88,28 +85,28 @@ impl Recorder for Gauges {
     }
 }
 
-/// A small generator: the fire need not be random, only irregular.
-struct Dice(u64);
+/// Deterministic random number generator.
+struct XorShift(u64);
 
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
+impl XorShift {
+    fn next_below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        self.0 % sides
+        self.0 % bound
     }
 }
 
-/// Adds up; dies of zero.
+/// Keeps a running sum. Panics on zero.
 struct Sum(u64);
 
 impl Actor for Sum {
     type Request = u64;
     type Reply = u64;
 
-    async fn handle(&mut self, more: u64) -> Result<u64, Fault> {
-        assert!(more > 0, "asked to die");
-        self.0 += more;
+    async fn handle(&mut self, amount: u64) -> Result<u64, RpcError> {
+        assert!(amount > 0, "injected panic");
+        self.0 += amount;
         Ok(self.0)
     }
 }
@@ -118,34 +115,33 @@ fn endpoint<Req, Resp>(mesh: &Mesh, name: &str) -> Endpoint<Req, Resp> {
     mesh.namespace("chaos").unwrap().component("c").unwrap().endpoint(name).unwrap()
 }
 
-/// A node and what it serves.
-struct Running {
+struct TestNode {
     mesh: Mesh,
     _served: Vec<ServedEndpoint>,
 }
 
-async fn start(key: &ClusterKey, name: &str, folder: &Path, seed: Option<&Mesh>) -> Running {
+async fn start(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) -> TestNode {
     let bind = "127.0.0.1:0".parse().unwrap();
-    let mut config = JoinConfig::new(name).key(key.clone()).bind(bind).data_dir(folder.join(name));
+    let mut config = JoinConfig::new(name).key(key.clone()).bind(bind).data_dir(dir.join(name));
     if let Some(seed) = seed {
         config = config.seed(seed.address().to_string());
     }
     let mesh = Mesh::join(config).await.unwrap();
     mesh.register_factory("sum", |from: u64| Ok(Sum(from)));
     let sum = mesh.spawn("sum", Restart::Permanent, || Sum(0)).await.unwrap();
-    let one = endpoint::<u64, u64>(&mesh, "one").serve(move |more| {
+    let unary = endpoint::<u64, u64>(&mesh, "one").serve(move |amount| {
         let sum = sum.clone();
         async move {
             assert!(current_call().is_some());
-            if more % 7 == 3 {
-                return Err(Fault::new(FaultKind::Overloaded, "not now"));
+            if amount % 7 == 3 {
+                return Err(RpcError::new(RpcErrorKind::Overloaded, "not now"));
             }
-            sum.ask(more).await
+            sum.call(amount).await
         }
     });
-    let many = endpoint::<u64, u64>(&mesh, "many").serve_stream(|upto| async move {
+    let streaming = endpoint::<u64, u64>(&mesh, "many").serve_stream(|count| async move {
         Ok(emit(move |out| async move {
-            for n in 0..upto {
+            for n in 0..count {
                 out.send(n).await?;
                 if n % 64 == 0 {
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -154,217 +150,216 @@ async fn start(key: &ClusterKey, name: &str, folder: &Path, seed: Option<&Mesh>)
             Ok(())
         }))
     });
-    let both = endpoint::<u64, u64>(&mesh, "both").serve_duplex(both);
-    Running { mesh, _served: vec![one.unwrap(), many.unwrap(), both.unwrap()] }
+    let duplex = endpoint::<u64, u64>(&mesh, "both").serve_duplex(double_numbers);
+    TestNode { mesh, _served: vec![unary.unwrap(), streaming.unwrap(), duplex.unwrap()] }
 }
 
-async fn both(mut numbers: Receiver<u64>, doubled: Sender<u64>) -> Result<(), Fault> {
+async fn double_numbers(mut numbers: Receiver<u64>, doubled: Sender<u64>) -> Result<(), RpcError> {
     while let Some(number) = numbers.next().await {
         doubled.send(&(number? * 2)).await?;
     }
     Ok(())
 }
 
-/// What the calls came to.
 #[derive(Default)]
-struct Tally {
-    answered: AtomicU64,
+struct CallStats {
+    succeeded: AtomicU64,
     failed: AtomicU64,
-    kinds: Mutex<BTreeMap<String, u64>>,
+    errors: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Tally {
-    fn note<T>(&self, what: &str, outcome: Result<T, String>) {
+impl CallStats {
+    fn record<T>(&self, label: &str, outcome: Result<T, String>) {
         match outcome {
-            Ok(_) => self.answered.fetch_add(1, Ordering::Relaxed),
+            Ok(_) => self.succeeded.fetch_add(1, Ordering::Relaxed),
             Err(error) => {
-                *self.kinds.lock().unwrap().entry(format!("{what}: {error}")).or_default() += 1;
+                *self.errors.lock().unwrap().entry(format!("{label}: {error}")).or_default() += 1;
                 self.failed.fetch_add(1, Ordering::Relaxed)
             }
         };
     }
 }
 
-/// The variant of an error, without its particulars.
-fn kind(error: &CallError) -> String {
+/// Returns the error's variant name without its fields.
+fn error_variant(error: &CallError) -> String {
     let text = format!("{error:?}");
     text.split(['{', '"']).next().unwrap_or("").trim_end_matches([' ', '(']).to_owned()
 }
 
-async fn one(mesh: &Mesh, n: u64) -> Result<u64, CallError> {
-    endpoint::<u64, u64>(mesh, "one").client().deadline(CALL_MAX).unary(&n).await
+async fn call_unary(mesh: &Mesh, n: u64) -> Result<u64, CallError> {
+    endpoint::<u64, u64>(mesh, "one").client().deadline(CALL_TIMEOUT).unary(&n).await
 }
 
-async fn many(mesh: &Mesh, n: u64) -> Result<(), CallError> {
-    let mut answers = endpoint::<u64, u64>(mesh, "many").client().deadline(CALL_MAX).stream(&n).await?;
+async fn call_streaming(mesh: &Mesh, n: u64) -> Result<(), CallError> {
+    let mut responses = endpoint::<u64, u64>(mesh, "many").client().deadline(CALL_TIMEOUT).stream(&n).await?;
     let mut next = 0;
-    while let Some(answer) = answers.next().await {
-        assert_eq!(answer?, next, "answers come in order, none twice");
+    while let Some(response) = responses.next().await {
+        assert_eq!(response?, next, "responses must arrive in order, exactly once");
         next += 1;
         if n.is_multiple_of(5) && next == n / 2 {
             return Ok(());
         }
     }
-    assert_eq!(next, n, "an end is only seen after everything");
+    assert_eq!(next, n, "stream ended early");
     Ok(())
 }
 
-async fn conversation(mesh: &Mesh, n: u64) -> Result<(), CallError> {
-    let mut call = endpoint::<u64, u64>(mesh, "both").client().deadline(CALL_MAX).duplex().await?;
+async fn call_duplex(mesh: &Mesh, n: u64) -> Result<(), CallError> {
+    let mut call = endpoint::<u64, u64>(mesh, "both").client().deadline(CALL_TIMEOUT).duplex().await?;
     for number in 0..n {
         call.send(&number).await?;
         if n.is_multiple_of(3) {
-            let answer = call.next().await;
-            assert_eq!(answer.transpose()?, Some(number * 2));
+            let response = call.next().await;
+            assert_eq!(response.transpose()?, Some(number * 2));
         }
     }
-    let rest = call.end().all().await?;
+    let rest = call.end().collect_all().await?;
     assert_eq!(rest.len() as u64, if n.is_multiple_of(3) { 0 } else { n });
     Ok(())
 }
 
-/// Starts an actor somewhere, asks and tells it, and stops it or leaves that to its owner.
-async fn remote(from: &Mesh, on: &Mesh, n: u64) -> Result<(), String> {
+/// Spawns an actor on `target`, messages it and stops it.
+async fn exercise_remote_actor(from: &Mesh, target: &Mesh, n: u64) -> Result<(), String> {
     let lifetime = if n.is_multiple_of(2) { Lifetime::Linked } else { Lifetime::Detached };
-    let options = SpawnOptions { lifetime, limit: CALL_MAX, ..SpawnOptions::default() };
-    let spawned = from.spawn_on_with::<Sum>(on.node(), "sum", &n, options).await;
-    let sum: RemoteActor<Sum> = spawned.map_err(|error| format!("spawn {:?}", Fault::from(error).kind))?;
-    for more in 1..10 {
-        match sum.tell(&more) {
-            Ok(()) | Err(TellError::Full | TellError::Directory(_) | TellError::Closed) => {}
-            Err(error) => return Err(format!("tell {error}")),
+    let options = SpawnOptions { lifetime, timeout: CALL_TIMEOUT, ..SpawnOptions::default() };
+    let spawned = from.spawn_on_with::<Sum>(target.node(), "sum", &n, options).await;
+    let sum: RemoteActor<Sum> = spawned.map_err(|error| format!("spawn {:?}", RpcError::from(error).kind))?;
+    for amount in 1..10 {
+        match sum.send(&amount) {
+            Ok(()) | Err(SendError::Full | SendError::Directory(_) | SendError::Closed) => {}
+            Err(error) => return Err(format!("send {error}")),
         }
     }
-    sum.client().deadline(CALL_MAX).unary(&1).await.map_err(|error| kind(&error))?;
+    sum.client().deadline(CALL_TIMEOUT).unary(&1).await.map_err(|error| error_variant(&error))?;
     if n.is_multiple_of(4) {
-        // Dies of it, and is started again.
-        sum.client().deadline(CALL_MAX).unary(&0).await.map_err(|error| kind(&error)).ok();
+        // Crash the actor to force a restart.
+        sum.client().deadline(CALL_TIMEOUT).unary(&0).await.map_err(|error| error_variant(&error)).ok();
     }
-    sum.stop().await.map_err(|fault| format!("stop {:?}", fault.kind))?;
+    sum.stop().await.map_err(|error| format!("stop {:?}", error.kind))?;
     Ok(())
 }
 
-type Shared = Arc<Mutex<Vec<Mesh>>>;
+type SharedNodes = Arc<Mutex<Vec<Mesh>>>;
 
-/// Calls without end, from one node to whoever answers.
-async fn caller(number: u64, nodes: Shared, over: Arc<AtomicBool>, tally: Arc<Tally>) {
-    let mut dice = Dice(0x9e37_79b9_7f4a_7c15 ^ (number + 1));
-    while !over.load(Ordering::Relaxed) {
-        let (from, on) = {
+/// Makes random calls from one node until `stop` is set.
+async fn run_caller(number: u64, nodes: SharedNodes, stop: Arc<AtomicBool>, stats: Arc<CallStats>) {
+    let mut rng = XorShift(0x9e37_79b9_7f4a_7c15 ^ (number + 1));
+    while !stop.load(Ordering::Relaxed) {
+        let (from, target) = {
             let nodes = nodes.lock().unwrap();
-            (nodes[(number % 3) as usize].clone(), nodes[dice.roll(3) as usize].clone())
+            (nodes[(number % 3) as usize].clone(), nodes[rng.next_below(3) as usize].clone())
         };
-        let n = 1 + dice.roll(400);
-        let (what, work) = match dice.roll(4) {
-            0 => ("unary", Box::pin(async { one(&from, n).await.map(drop).map_err(|error| kind(&error)) }) as Work<'_>),
-            1 => ("stream", Box::pin(async { many(&from, n).await.map_err(|error| kind(&error)) }) as Work<'_>),
-            2 => ("duplex", Box::pin(async { conversation(&from, n).await.map_err(|error| kind(&error)) }) as Work<'_>),
-            _ => ("remote", Box::pin(remote(&from, &on, n)) as Work<'_>),
+        let n = 1 + rng.next_below(400);
+        let (label, call) = match rng.next_below(4) {
+            0 => ("unary", Box::pin(async { call_unary(&from, n).await.map(drop).map_err(|error| error_variant(&error)) }) as CallFuture<'_>),
+            1 => ("stream", Box::pin(async { call_streaming(&from, n).await.map_err(|error| error_variant(&error)) }) as CallFuture<'_>),
+            2 => ("duplex", Box::pin(async { call_duplex(&from, n).await.map_err(|error| error_variant(&error)) }) as CallFuture<'_>),
+            _ => ("remote", Box::pin(exercise_remote_actor(&from, &target, n)) as CallFuture<'_>),
         };
-        let Ok(outcome) = timeout(HANGS, work).await else { panic!("a {what} call from {from:?} hangs") };
+        let Ok(outcome) = timeout(HANG_TIMEOUT, call).await else { panic!("a {label} call from {from:?} hangs") };
         if outcome.is_err() {
-            // A dead node refuses at once: do not make a busy loop of it.
+            // Calls on a dead node fail immediately, so avoid spinning.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        tally.note(what, outcome);
+        stats.record(label, outcome);
     }
 }
 
-type Work<'a> = std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+type CallFuture<'a> = std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+async fn wait_until(label: &str, condition: impl Fn() -> bool) {
     let poll = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, poll).await.unwrap_or_else(|_| panic!("not within {PATIENCE:?}: {what}"));
+    timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out after {TEST_TIMEOUT:?}: {label}"));
 }
 
-fn all_see_all(nodes: &[Running]) -> bool {
+fn has_converged(nodes: &[TestNode]) -> bool {
     let sees = |mesh: &Mesh, other: &Mesh| {
-        let lives = mesh.snapshot().node(other.node()).map(|view| view.record.incarnation) == Some(other.incarnation());
-        lives
+        let is_member = mesh.snapshot().node(other.node()).map(|view| view.record.incarnation) == Some(other.incarnation());
+        is_member
             && endpoint::<u64, u64>(mesh, "one").list_instances().iter().filter(|view| view.is_callable()).count() == 3
     };
     nodes.iter().all(|from| nodes.iter().all(|to| sees(&from.mesh, &to.mesh)))
 }
 
-/// One death: of a node, which comes back, or of an actor.
-async fn strike(dice: &mut Dice, nodes: &mut [Running], shared: &Shared, start_again: impl AsyncFn(&str) -> Running) {
-    let at = 1 + dice.roll(2) as usize;
-    match dice.roll(3) {
+/// Kills and restarts a node, or panics one of its actors.
+async fn inject_fault(rng: &mut XorShift, nodes: &mut [TestNode], shared: &SharedNodes, restart: impl AsyncFn(&str) -> TestNode) {
+    let index = 1 + rng.next_below(2) as usize;
+    match rng.next_below(3) {
         0 | 1 => {
-            let name = nodes[at].mesh.node().to_string();
-            nodes[at].mesh.supervisor().stop_all().await.unwrap();
-            if dice.roll(2) == 0 {
-                let dead = nodes[at].mesh.node().clone();
-                until("the dead node is down", || nodes[0].mesh.snapshot().node(&dead).is_none()).await;
+            let name = nodes[index].mesh.node().to_string();
+            nodes[index].mesh.supervisor().stop_all().await.unwrap();
+            if rng.next_below(2) == 0 {
+                let dead = nodes[index].mesh.node().clone();
+                wait_until("the dead node is down", || nodes[0].mesh.snapshot().node(&dead).is_none()).await;
             }
-            nodes[at] = start_again(&name).await;
-            shared.lock().unwrap()[at] = nodes[at].mesh.clone();
+            nodes[index] = restart(&name).await;
+            shared.lock().unwrap()[index] = nodes[index].mesh.clone();
         }
         _ => {
-            let path = ["handlers", "programs/sum", "links/a", "program-owners"][dice.roll(4) as usize];
-            nodes[at].mesh.book().inject_panic(path).await;
+            let path = ["handlers", "programs/sum", "links/a", "program-owners"][rng.next_below(4) as usize];
+            nodes[index].mesh.actor_registry().inject_panic(path).await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_call_ends_and_nothing_is_left_open_while_nodes_and_actors_die() {
+async fn calls_complete_without_leaks_under_crashes() {
     let gauges = Gauges::default();
     metrics::set_global_recorder(gauges.clone()).ok().unwrap();
     let rounds = std::env::vars().find(|(key, _)| key == "STARLING_CHAOS_ROUNDS");
     let rounds: u32 = rounds.and_then(|(_, value)| value.parse().ok()).unwrap_or(8);
-    let (key, folder) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
-    let mut nodes = vec![start(&key, "a", folder.path(), None).await];
+    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let mut nodes = vec![start(&key, "a", dir.path(), None).await];
     for name in ["b", "c"] {
-        nodes.push(start(&key, name, folder.path(), Some(&nodes[0].mesh)).await);
+        nodes.push(start(&key, name, dir.path(), Some(&nodes[0].mesh)).await);
     }
     let first = nodes[0].mesh.clone();
-    let start_again = async |name: &str| start(&key, name, folder.path(), Some(&first)).await;
-    until("all see all", || all_see_all(&nodes)).await;
-    let shared: Shared = Arc::new(Mutex::new(nodes.iter().map(|node| node.mesh.clone()).collect()));
-    let (over, tally) = (Arc::new(AtomicBool::new(false)), Arc::new(Tally::default()));
+    let restart = async |name: &str| start(&key, name, dir.path(), Some(&first)).await;
+    wait_until("cluster converges", || has_converged(&nodes)).await;
+    let shared: SharedNodes = Arc::new(Mutex::new(nodes.iter().map(|node| node.mesh.clone()).collect()));
+    let (stop, stats) = (Arc::new(AtomicBool::new(false)), Arc::new(CallStats::default()));
     let mut callers = JoinSet::new();
     for number in 0..9 {
-        callers.spawn(caller(number, shared.clone(), over.clone(), tally.clone()));
+        callers.spawn(run_caller(number, shared.clone(), stop.clone(), stats.clone()));
     }
-    let mut dice = Dice(0x5851_f42d_4c95_7f2d);
+    let mut rng = XorShift(0x5851_f42d_4c95_7f2d);
     for _ in 0..rounds {
-        let before = tally.answered.load(Ordering::Relaxed);
-        strike(&mut dice, &mut nodes, &shared, &start_again).await;
-        until("calls are answered after a death", || tally.answered.load(Ordering::Relaxed) > before + 20).await;
+        let before = stats.succeeded.load(Ordering::Relaxed);
+        inject_fault(&mut rng, &mut nodes, &shared, &restart).await;
+        wait_until("calls succeed after the fault", || stats.succeeded.load(Ordering::Relaxed) > before + 20).await;
     }
-    over.store(true, Ordering::Relaxed);
-    while let Some(ended) = callers.join_next().await {
-        ended.unwrap();
+    stop.store(true, Ordering::Relaxed);
+    while let Some(result) = callers.join_next().await {
+        result.unwrap();
     }
-    until("all see all again", || all_see_all(&nodes)).await;
+    wait_until("cluster converges again", || has_converged(&nodes)).await;
     for node in &nodes {
-        // Any instance, so each of them with some luck; a refusal is taken to the next one.
+        // Repeat the calls to reach several instances.
         for n in [1, 8, 15, 22] {
-            one(&node.mesh, n).await.unwrap();
-            many(&node.mesh, n).await.unwrap();
-            conversation(&node.mesh, n).await.unwrap();
+            call_unary(&node.mesh, n).await.unwrap();
+            call_streaming(&node.mesh, n).await.unwrap();
+            call_duplex(&node.mesh, n).await.unwrap();
         }
     }
-    let (answered, failed) = (&tally.answered, &tally.failed);
+    let (succeeded, failed) = (&stats.succeeded, &stats.failed);
     println!(
-        "{} answered, {} failed: {:#?}",
-        answered.load(Ordering::Relaxed),
+        "{} succeeded, {} failed: {:#?}",
+        succeeded.load(Ordering::Relaxed),
         failed.load(Ordering::Relaxed),
-        tally.kinds
+        stats.errors
     );
-    let open = |name: &str| gauges.0.lock().unwrap().get(name).copied().unwrap_or(0.0);
+    let gauge = |name: &str| gauges.0.lock().unwrap().get(name).copied().unwrap_or(0.0);
     for name in
         ["starling_streams_open", "starling_stream_credit_bytes_outstanding", "starling_sdk_requests_in_flight"]
     {
-        until(&format!("{name} is back at zero, it was {}", open(name)), || open(name) == 0.0).await;
+        wait_until(&format!("{name} returns to zero from {}", gauge(name)), || gauge(name) == 0.0).await;
     }
     for node in nodes.iter().rev() {
         node.mesh.leave().await;
     }
-    until("no subscription is left", || open("starling_subscriptions_open") == 0.0).await;
+    wait_until("no subscription is left", || gauge("starling_subscriptions_open") == 0.0).await;
 }

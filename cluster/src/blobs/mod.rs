@@ -1,13 +1,11 @@
-//! Bytes named by what they are: model cards, tokenizer bundles, and whatever programs hand around.
+//! Content-addressed storage for model cards, tokenizer bundles and application data.
 //!
 //! ```text
-//! let digest = mesh.blobs().put(bytes)?;                          // held for the life of the node, named in its record
-//! let bytes = mesh.blobs().get(digest, Duration::from_secs(10)).await?;       // on any node: from any node that holds it
+//! let digest = mesh.blobs().put(bytes)?;                 // pinned until the node stops
+//! let bytes = mesh.blobs().get(digest, timeout).await?;  // on any node
 //! ```
 //!
-//! A blob is fetched once, checked against its digest, kept, and served on: also by a gateway that has only fetched it.
-//! Pure parts: [`BlobDigest`], the store. The rest is a thin shell over streams. Bounds: [`BLOB_MAX`] bytes a blob,
-//! [`STORE_MAX`] bytes held, [`SERVED_MAX`] streams out and [`FETCHED_MAX`] in at one time.
+//! A node fetches a blob once, verifies its digest, caches it and then serves it to other nodes.
 
 mod server;
 mod fetch;
@@ -32,142 +30,142 @@ use tokio::sync::Semaphore;
 
 pub use crate::record::BlobDigest;
 pub(crate) use server::BLOB_ENDPOINT;
-pub(crate) use server::BlobDoor;
-use self::store::Store;
+pub(crate) use server::BlobHandler;
+use self::store::BlobStore;
 use crate::connector::Connector;
 
-/// Longest blob in bytes.
-pub const BLOB_MAX: usize = 64 << 20;
-/// Bytes held by one node: own blobs, which stay, and fetched ones, of which the longest unused go first.
-pub const STORE_MAX: usize = 512 << 20;
-/// Streams that carry blobs to others at one time; one more is refused as overloaded.
-pub const SERVED_MAX: usize = 16;
-/// Blobs fetched at one time; more wait.
-pub const FETCHED_MAX: usize = 8;
+/// Maximum size of one blob.
+pub const MAX_BLOB_BYTES: usize = 64 << 20;
+/// Per-node store capacity. Local blobs are pinned; fetched blobs are evicted in LRU order.
+pub const MAX_STORE_BYTES: usize = 512 << 20;
+/// Maximum number of outgoing blob streams. Further requests are rejected as overloaded.
+pub const MAX_CONCURRENT_UPLOADS: usize = 16;
+/// Maximum number of concurrent fetches. Further fetches wait.
+pub const MAX_CONCURRENT_FETCHES: usize = 8;
 
-/// Why there is no blob.
+/// Failure to store or fetch a blob.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BlobError {
-    /// Longer than [`BLOB_MAX`].
-    #[error("a blob of {len} bytes is over the limit of {BLOB_MAX}")]
+    /// The blob exceeds [`MAX_BLOB_BYTES`].
+    #[error("blob of {len} bytes exceeds the limit of {MAX_BLOB_BYTES}")]
     TooLarge {
-        /// Its length.
+        /// Blob size in bytes.
         len: usize,
     },
-    /// This node's own blobs fill the store.
-    #[error("the blobs of this node fill its store of {STORE_MAX} bytes")]
+    /// Pinned blobs leave too little capacity.
+    #[error("blob store ({MAX_STORE_BYTES} bytes) is full of pinned blobs")]
     Full,
-    /// Every node that was asked says that it does not hold it.
-    #[error("no node holds the blob {0}")]
+    /// Every queried node responded with `NotFound`.
+    #[error("blob {0} not found on any queried node")]
     NotFound(BlobDigest),
-    /// Somebody may hold it and could not give it in time.
-    #[error("the blob {digest} was not to be had within {limit_ms} ms: {reason}")]
+    /// The fetch timed out. The blob may still exist.
+    #[error("failed to fetch blob {digest} within {timeout_ms} ms: {reason}")]
     Unavailable {
-        /// Which.
+        /// Digest of the requested blob.
         digest: BlobDigest,
-        /// The time allowed, milliseconds.
-        limit_ms: u64,
-        /// What the last node that was asked said.
+        /// The timeout that expired.
+        timeout_ms: u64,
+        /// Most recent error from a peer.
         reason: String,
     },
 }
 
-type Flight = Arc<OnceCell<Bytes>>;
+type InflightFetch = Arc<OnceCell<Bytes>>;
 
-/// What a node holds. Cheap to clone; clones share it.
+/// Shared handle to the local blob store and its concurrency limits.
 #[derive(Debug, Clone)]
-pub(crate) struct Shelf {
+pub(crate) struct BlobCache {
     inner: Arc<Inner>,
 }
 
 #[derive(Debug)]
 struct Inner {
-    store: Mutex<Store>,
-    /// Fetches under way: whoever asks for the same waits for the same.
-    flights: Mutex<HashMap<BlobDigest, Flight>>,
-    fetching: Semaphore,
-    serving: AtomicUsize,
+    store: Mutex<BlobStore>,
+    /// Deduplicates concurrent fetches of one digest.
+    inflight: Mutex<HashMap<BlobDigest, InflightFetch>>,
+    fetch_permits: Semaphore,
+    active_uploads: AtomicUsize,
 }
 
-impl Default for Shelf {
+impl Default for BlobCache {
     fn default() -> Self {
         let inner = Inner {
-            store: Mutex::new(Store::new(STORE_MAX)),
-            flights: Mutex::default(),
-            fetching: Semaphore::new(FETCHED_MAX),
-            serving: AtomicUsize::new(0),
+            store: Mutex::new(BlobStore::new(MAX_STORE_BYTES)),
+            inflight: Mutex::default(),
+            fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
+            active_uploads: AtomicUsize::new(0),
         };
         Self { inner: Arc::new(inner) }
     }
 }
 
-impl Shelf {
-    fn held(&self, digest: &BlobDigest) -> Option<Bytes> {
+impl BlobCache {
+    fn get(&self, digest: &BlobDigest) -> Option<Bytes> {
         lock(&self.inner.store).get(digest)
     }
 
-    fn keep(&self, digest: BlobDigest, bytes: Bytes, own: bool) -> Result<(), BlobError> {
+    fn insert(&self, digest: BlobDigest, bytes: Bytes, pinned: bool) -> Result<(), BlobError> {
         let mut store = lock(&self.inner.store);
-        let kept = store.put(digest, bytes, own);
+        let result = store.put(digest, bytes, pinned);
         #[allow(clippy::cast_precision_loss)] // below 2^29
-        metrics::gauge!(Metric::BlobBytes.name()).set(store.bytes() as f64);
-        kept
+        metrics::gauge!(Metric::BlobBytes.name()).set(store.used_bytes() as f64);
+        result
     }
 }
 
-/// The blobs of a cluster, seen from one node.
+/// Stores blobs locally and fetches them from other nodes.
 #[derive(Debug, Clone)]
 pub struct Blobs {
     connector: Arc<Connector>,
-    shelf: Shelf,
+    cache: BlobCache,
 }
 
 impl Blobs {
-    pub(crate) const fn new(connector: Arc<Connector>, shelf: Shelf) -> Self {
-        Self { connector, shelf }
+    pub(crate) const fn new(connector: Arc<Connector>, cache: BlobCache) -> Self {
+        Self { connector, cache }
     }
 
-    /// Holds these bytes for the life of the node. To be found by others, name the digest in an instance of this node's
-    /// record, as `card` or `bundle`.
+    /// Pins a blob until the node stops. To advertise the blob, publish its digest as an instance's
+    /// `card` or `bundle`.
     pub fn put(&self, bytes: impl Into<Bytes>) -> Result<BlobDigest, BlobError> {
         let bytes = bytes.into();
-        let digest = BlobDigest::of(&bytes);
-        self.shelf.keep(digest, bytes, true)?;
+        let digest = BlobDigest::compute(&bytes);
+        self.cache.insert(digest, bytes, true)?;
         Ok(digest)
     }
 
-    /// The blob if it is held here.
+    /// Returns the blob if it is stored locally.
     #[must_use]
-    pub fn held(&self, digest: BlobDigest) -> Option<Bytes> {
-        self.shelf.held(&digest)
+    pub fn get_local(&self, digest: BlobDigest) -> Option<Bytes> {
+        self.cache.get(&digest)
     }
 
-    /// The blob, fetched within `limit` when it is not held here. Asks for one digest share one fetch; dropping the future
-    /// of the one that fetches passes the work on to the next.
-    pub async fn get(&self, digest: BlobDigest, limit: Duration) -> Result<Bytes, BlobError> {
-        if let Some(bytes) = self.held(digest) {
+    /// Returns the blob, fetching it on a cache miss. Concurrent calls for one digest share a
+    /// fetch; if the fetching call is canceled, a waiting call restarts the fetch.
+    pub async fn get(&self, digest: BlobDigest, timeout: Duration) -> Result<Bytes, BlobError> {
+        if let Some(bytes) = self.get_local(digest) {
             return Ok(bytes);
         }
-        let flight = lock(&self.shelf.inner.flights).entry(digest).or_default().clone();
-        let last = Mutex::new("nobody was asked".to_owned());
-        let fetched = flight.get_or_try_init(|| fetch::fetch(self, digest, &last));
-        let outcome = match tokio::time::timeout(limit, fetched).await {
+        let pending = lock(&self.cache.inner.inflight).entry(digest).or_default().clone();
+        let last_error = Mutex::new("no peer responded".to_owned());
+        let fetched = pending.get_or_try_init(|| fetch::fetch(self, digest, &last_error));
+        let outcome = match tokio::time::timeout(timeout, fetched).await {
             Ok(outcome) => outcome.cloned(),
             Err(_) => {
-                let (limit_ms, reason) = (u64::try_from(limit.as_millis()).unwrap_or(u64::MAX), lock(&last).clone());
-                Err(BlobError::Unavailable { digest, limit_ms, reason })
+                let (timeout_ms, reason) = (u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX), lock(&last_error).clone());
+                Err(BlobError::Unavailable { digest, timeout_ms, reason })
             }
         };
-        self.land(digest, flight);
+        self.finish_fetch(digest, pending);
         outcome
     }
 
-    /// Forgets the flight once nobody else is in it.
-    fn land(&self, digest: BlobDigest, flight: Flight) {
-        drop(flight);
-        let mut flights = lock(&self.shelf.inner.flights);
-        if flights.get(&digest).is_some_and(|flight| Arc::strong_count(flight) == 1) {
-            flights.remove(&digest);
+    /// Removes the in-flight entry once its last waiter is done.
+    fn finish_fetch(&self, digest: BlobDigest, pending: InflightFetch) {
+        drop(pending);
+        let mut inflight = lock(&self.cache.inner.inflight);
+        if inflight.get(&digest).is_some_and(|pending| Arc::strong_count(pending) == 1) {
+            inflight.remove(&digest);
         }
     }
 }

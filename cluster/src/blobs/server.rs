@@ -1,7 +1,4 @@
-//! Hands out blobs that are held here to whoever asks by digest.
-//!
-//! Called by links and local opens. Bounds: [`SERVED_MAX`] streams at one time, frames of [`CHUNK_BYTES`] under the stream's
-//! credits.
+//! Streams locally stored blobs to other nodes, at most [`MAX_CONCURRENT_UPLOADS`] at a time.
 
 use std::sync::atomic::Ordering;
 
@@ -10,59 +7,57 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::BlobDigest;
-use super::SERVED_MAX;
-use super::Shelf;
-use crate::error::Fault;
-use crate::error::FaultKind;
-use crate::transport::stream::Incoming;
+use super::MAX_CONCURRENT_UPLOADS;
+use super::BlobCache;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
+use crate::transport::stream::IncomingStream;
 use crate::transport::stream::StreamHandler;
 
-/// Where blobs are asked for.
 pub(crate) const BLOB_ENDPOINT: &str = "starling/blobs/get";
-/// Bytes in one frame.
 const CHUNK_BYTES: usize = 60 * 1024;
 
-/// The door to a shelf.
-pub(crate) struct BlobDoor(pub(crate) Shelf);
+/// Stream handler for [`BLOB_ENDPOINT`].
+pub(crate) struct BlobHandler(pub(crate) BlobCache);
 
-/// One of the places to be served; given back when dropped.
-struct Place(Shelf);
+/// Decrements the active upload count on drop.
+struct UploadGuard(BlobCache);
 
-impl Drop for Place {
+impl Drop for UploadGuard {
     fn drop(&mut self) {
-        self.0.inner.serving.fetch_sub(1, Ordering::Relaxed);
+        self.0.inner.active_uploads.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl StreamHandler for BlobDoor {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+impl StreamHandler for BlobHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let digest = <[u8; 32]>::try_from(incoming.body.as_ref()).map(BlobDigest);
-        let taken = self.0.inner.serving.fetch_add(1, Ordering::Relaxed);
-        let place = Place(self.0.clone());
+        let active = self.0.inner.active_uploads.fetch_add(1, Ordering::Relaxed);
+        let guard = UploadGuard(self.0.clone());
         async move {
-            let refusal = match digest {
-                Err(_) => Fault::new(FaultKind::Invalid, "a blob is asked for by the 32 bytes of its digest"),
-                Ok(_) if taken >= SERVED_MAX => {
-                    Fault::new(FaultKind::Overloaded, "too many blobs under way").retry_after_ms(200)
+            let error = match digest {
+                Err(_) => RpcError::new(RpcErrorKind::Invalid, "blob request must be a 32-byte digest"),
+                Ok(_) if active >= MAX_CONCURRENT_UPLOADS => {
+                    RpcError::new(RpcErrorKind::Overloaded, "too many concurrent blob uploads").retry_after_ms(200)
                 }
-                Ok(digest) => match place.0.held(&digest) {
+                Ok(digest) => match guard.0.get(&digest) {
                     Some(bytes) => return send(incoming, bytes).await,
-                    None => Fault::new(FaultKind::NotFound, format!("the blob {digest} is not held here")),
+                    None => RpcError::new(RpcErrorKind::NotFound, format!("blob {digest} not found on this node")),
                 },
             };
-            incoming.acceptor.reject(refusal);
+            incoming.acceptor.reject(error);
         }
         .boxed()
     }
 }
 
-/// Tells the length, then the bytes.
-async fn send(incoming: Incoming, bytes: Bytes) {
+/// Sends the length as a little-endian `u64`, then the content in chunks.
+async fn send(incoming: IncomingStream, bytes: Bytes) {
     let length = Bytes::copy_from_slice(&(bytes.len() as u64).to_le_bytes());
     let Some((tx, rx)) = incoming.acceptor.accept(length) else { return };
-    let mut rest = bytes;
-    while !rest.is_empty() {
-        let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
+    let mut remaining = bytes;
+    while !remaining.is_empty() {
+        let chunk = remaining.split_to(remaining.len().min(CHUNK_BYTES));
         if tx.send(chunk).await.is_err() {
             break;
         }

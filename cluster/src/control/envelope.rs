@@ -1,7 +1,6 @@
-//! What one node says to another: the envelope of a question, its answer, and how ractor carries both.
+//! MessagePack encoding of control-plane requests and responses.
 //!
-//! Called by the Sessions and Control actors. Pure. MessagePack throughout: bytes that do not decode become an error
-//! reply, never a panic. Bounds: [`BODY_MAX`] for a body, both ways.
+//! Malformed input produces an error response, never a panic.
 
 use ractor::Message;
 use ractor::RpcReplyPort;
@@ -13,39 +12,33 @@ use serde_bytes::ByteBuf;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Longest body of a question or an answer in bytes.
-pub const BODY_MAX: usize = 256 << 10;
+/// Maximum size of a request or response body.
+pub const MAX_BODY_BYTES: usize = 256 << 10;
 
-/// A question.
+/// A control-plane request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Envelope {
-    /// Whom it is for; an earlier or later life refuses it.
+    /// Target node. Any other incarnation rejects the request.
     pub(super) to: (NodeId, Incarnation),
-    /// Who asks.
     pub(super) from: (NodeId, Incarnation),
-    /// The operation.
     pub(super) op: String,
-    /// Time left for the answer, milliseconds.
+    /// Time remaining until the deadline.
     pub(super) deadline_ms: u64,
-    /// What the operation takes.
     pub(super) body: ByteBuf,
 }
 
-/// An answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Answer {
-    /// What the operation gives.
-    Done(ByteBuf),
-    /// Why it does not.
-    Refused(Fault),
-    /// Asked the wrong node. Only where several nodes live in one process.
+pub(super) enum ControlResponse {
+    Success(ByteBuf),
+    Error(RpcError),
+    /// The request reached the wrong node. Possible only when several nodes share a process.
     Misrouted,
 }
 
-/// The only message that a remote node can send here: an encoded [`Envelope`] and where its answer goes.
+/// The only actor message that crosses nodes: an encoded [`Envelope`] and its reply port.
 #[derive(Debug)]
 pub(super) struct ControlMsg {
     pub(super) envelope: Vec<u8>,
@@ -70,60 +63,56 @@ impl Message for ControlMsg {
     }
 }
 
-/// Encodes a question whose body is within [`BODY_MAX`].
-pub(super) fn encode(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
-    within_limit(envelope.body.len(), FaultKind::Invalid)?;
-    rmp_serde::to_vec(envelope).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
+pub(super) fn encode_request(envelope: &Envelope) -> Result<Vec<u8>, RpcError> {
+    check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
+    rmp_serde::to_vec(envelope).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
 }
 
-/// Reads a question.
-pub(super) fn decode(bytes: &[u8]) -> Result<Envelope, Fault> {
+pub(super) fn decode_request(bytes: &[u8]) -> Result<Envelope, RpcError> {
     let envelope: Envelope = rmp_serde::from_slice(bytes)
-        .map_err(|error| Fault::new(FaultKind::Invalid, format!("not an envelope: {error}")))?;
-    within_limit(envelope.body.len(), FaultKind::Invalid)?;
+        .map_err(|error| RpcError::new(RpcErrorKind::Invalid, format!("failed to decode control request: {error}")))?;
+    check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
     Ok(envelope)
 }
 
-/// Encodes an answer; one over the limit becomes a fault.
-pub(super) fn encode_answer(answer: Answer) -> Vec<u8> {
-    let answer = match answer {
-        Answer::Done(body) => match within_limit(body.len(), FaultKind::Internal) {
-            Ok(()) => Answer::Done(body),
-            Err(fault) => Answer::Refused(fault),
+/// Encodes a response, replacing an oversized body with an error.
+pub(super) fn encode_response(response: ControlResponse) -> Vec<u8> {
+    let response = match response {
+        ControlResponse::Success(body) => match check_body_size(body.len(), RpcErrorKind::Internal) {
+            Ok(()) => ControlResponse::Success(body),
+            Err(error) => ControlResponse::Error(error),
         },
         other => other,
     };
-    // An empty reply does not decode, so the asker sees a fault and not silence.
-    rmp_serde::to_vec(&answer).unwrap_or_default()
+    // An empty reply fails to decode, so the caller gets an error instead of a timeout.
+    rmp_serde::to_vec(&response).unwrap_or_default()
 }
 
-/// Reads an answer.
-pub(super) fn decode_answer(bytes: &[u8]) -> Result<Answer, Fault> {
-    rmp_serde::from_slice(bytes).map_err(|error| Fault::new(FaultKind::Internal, format!("not an answer: {error}")))
+pub(super) fn decode_response(bytes: &[u8]) -> Result<ControlResponse, RpcError> {
+    rmp_serde::from_slice(bytes).map_err(|error| RpcError::new(RpcErrorKind::Internal, format!("failed to decode control response: {error}")))
 }
 
-fn within_limit(length: usize, kind: FaultKind) -> Result<(), Fault> {
-    if length <= BODY_MAX {
+fn check_body_size(length: usize, kind: RpcErrorKind) -> Result<(), RpcError> {
+    if length <= MAX_BODY_BYTES {
         return Ok(());
     }
-    Err(Fault::new(kind, format!("a body of {length} bytes is over the limit of {BODY_MAX}")))
+    Err(RpcError::new(kind, format!("body of {length} bytes exceeds the limit of {MAX_BODY_BYTES}")))
 }
 
-/// The name of a session's end: `NAME.BOOT@NAME`. The boot tells two lives apart, and the part behind the `@` keeps
-/// ractor_cluster from taking two nodes whose unused listeners chose the same port for one.
+/// Returns the two parts of the session name `NAME.INCARNATION@NAME`. The host part keeps
+/// `ractor_cluster` from conflating nodes whose unused listeners chose the same port.
 pub(super) fn session_name(node: &NodeId, incarnation: Incarnation) -> (String, String) {
     (format!("{node}.{incarnation}"), node.to_string())
 }
 
-/// Who is behind a session's name.
 pub(super) fn parse_session_name(name: &str) -> Option<(NodeId, Incarnation)> {
-    let (life, host) = name.split_once('@')?;
-    let (node, boot) = life.rsplit_once('.')?;
+    let (prefix, host) = name.split_once('@')?;
+    let (node, boot) = prefix.rsplit_once('.')?;
     let node = NodeId::new(node).ok().filter(|node| node.as_str() == host)?;
     Some((node, Incarnation(boot.parse().ok()?)))
 }
 
-/// `bytes` in hexadecimal, for the cookie.
+/// Encodes `bytes` as lowercase hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
@@ -135,28 +124,28 @@ mod tests {
 
     use super::*;
 
-    fn life(name: &str, boot: u64) -> (NodeId, Incarnation) {
+    fn peer_id(name: &str, boot: u64) -> (NodeId, Incarnation) {
         (NodeId::new(name).expect("name"), Incarnation(boot))
     }
 
     fn envelope(length: usize) -> Envelope {
-        let (to, from, op) = (life("a", 1), life("b", 2), "x/y".to_owned());
+        let (to, from, op) = (peer_id("a", 1), peer_id("b", 2), "x/y".to_owned());
         Envelope { to, from, op, deadline_ms: 5, body: ByteBuf::from(vec![1; length]) }
     }
 
     #[test]
-    fn questions_and_answers_come_back_within_the_limit() {
-        let question = envelope(BODY_MAX);
-        assert_eq!(decode(&encode(&question).expect("encodes")), Ok(question));
-        assert_eq!(encode(&envelope(BODY_MAX + 1)).expect_err("too long").kind, FaultKind::Invalid);
-        let long = encode_answer(Answer::Done(ByteBuf::from(vec![0; BODY_MAX + 1])));
-        assert!(matches!(decode_answer(&long), Ok(Answer::Refused(fault)) if fault.kind == FaultKind::Internal));
+    fn envelope_round_trips_and_enforces_body_limit() {
+        let request = envelope(MAX_BODY_BYTES);
+        assert_eq!(decode_request(&encode_request(&request).expect("encodes")), Ok(request));
+        assert_eq!(encode_request(&envelope(MAX_BODY_BYTES + 1)).expect_err("too long").kind, RpcErrorKind::Invalid);
+        let long = encode_response(ControlResponse::Success(ByteBuf::from(vec![0; MAX_BODY_BYTES + 1])));
+        assert!(matches!(decode_response(&long), Ok(ControlResponse::Error(error)) if error.kind == RpcErrorKind::Internal));
     }
 
     #[test]
-    fn session_names_hold_the_life() {
+    fn session_name_round_trips() {
         for (name, boot) in [("w1", 1), ("gpu-07.rack_2", 12), ("1.2.3", 4)] {
-            let (node, incarnation) = life(name, boot);
+            let (node, incarnation) = peer_id(name, boot);
             let (left, right) = session_name(&node, incarnation);
             assert_eq!(parse_session_name(&format!("{left}@{right}")), Some((node, incarnation)));
         }
@@ -167,8 +156,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_is_a_fault_and_never_a_panic(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let (_question, _answer) = (decode(&noise), decode_answer(&noise));
+        fn decoding_arbitrary_bytes_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = (decode_request(&noise), decode_response(&noise));
         }
     }
 }

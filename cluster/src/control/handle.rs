@@ -1,7 +1,4 @@
-//! The door to other nodes' operations.
-//!
-//! Called by everybody who asks another node something. A question to this node itself is answered without a session.
-//! Bounds: a deadline for each question.
+//! Client handle for control-plane RPCs. Calls to the local node bypass the session layer.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,25 +17,25 @@ use tokio::time::Instant;
 use tokio::time::timeout;
 use tokio::time::timeout_at;
 
-use super::BODY_MAX;
-use super::Ops;
+use super::MAX_BODY_BYTES;
+use super::OpRegistry;
 use super::SessionStream;
 use super::sessions::SessionsMsg;
-use super::rpc::Question;
-use super::session_table::Life;
+use super::rpc::PendingCall;
+use super::session_table::PeerId;
 use crate::record::Snapshot;
 use crate::supervision::Handle;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Asks one operation of a node: node, operation, body, time allowed.
-pub type Caller =
-    Arc<dyn Fn(NodeId, &'static str, Bytes, Duration) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;
+/// Type-erased control RPC client. Takes the node, operation, body and timeout.
+pub type ControlCaller =
+    Arc<dyn Fn(NodeId, &'static str, Bytes, Duration) -> BoxFuture<'static, Result<Bytes, RpcError>> + Send + Sync>;
 
-/// A node that gossip has just brought may be missing in the snapshot for a moment.
-const UNKNOWN_WAIT: Duration = Duration::from_millis(300);
+/// A node just discovered through gossip may briefly be missing from the directory snapshot.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Talks to the Sessions actor. Cheap to clone.
+/// Handle to the Sessions actor. Cheap to clone.
 #[derive(Clone)]
 pub struct SessionsHandle {
     inner: Arc<Inner>,
@@ -46,85 +43,88 @@ pub struct SessionsHandle {
 
 struct Inner {
     handle: Handle<SessionsMsg>,
-    me: Life,
-    ops: Ops,
+    local_id: PeerId,
+    ops: OpRegistry,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    /// To whom sessions are open now; written by the actor.
-    open: RwLock<BTreeSet<Life>>,
+    /// Peers with an established session. Updated by the actor.
+    open_peers: RwLock<BTreeSet<PeerId>>,
 }
 
 impl std::fmt::Debug for SessionsHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SessionsHandle({})", self.inner.me.0)
+        write!(f, "SessionsHandle({})", self.inner.local_id.0)
     }
 }
 
 impl SessionsHandle {
-    /// For this node, answering `ops` and finding others in the directory's `snapshots`.
+    /// Creates a handle that serves `ops` and resolves peers through the directory's `snapshots`.
     #[must_use]
-    pub fn new(node: NodeId, incarnation: Incarnation, ops: Ops, snapshots: watch::Receiver<Arc<Snapshot>>) -> Self {
-        let inner = Inner { handle: Handle::new(), me: (node, incarnation), ops, snapshots, open: RwLock::default() };
+    pub fn new(node: NodeId, incarnation: Incarnation, ops: OpRegistry, snapshots: watch::Receiver<Arc<Snapshot>>) -> Self {
+        let inner = Inner { handle: Handle::new(), local_id: (node, incarnation), ops, snapshots, open_peers: RwLock::default() };
         Self { inner: Arc::new(inner) }
     }
 
-    /// Asks `node`, in the life the directory knows, and waits at most `limit`.
+    /// Calls `op` on the current incarnation of `node`.
     ///
-    /// `NotFound`: no such member, or no such operation there. `Unavailable`: no session, or it broke; the question may
-    /// or may not have been acted on. `Invalid`: the body is over [`BODY_MAX`].
-    pub async fn call(&self, node: &NodeId, op: &str, body: Bytes, limit: Duration) -> Result<Bytes, Fault> {
-        let deadline = Instant::now() + limit;
-        let late = || Fault::new(FaultKind::DeadlineExceeded, format!("{node} gave no answer to {op} in time"));
-        if body.len() > BODY_MAX {
-            let message = format!("a body of {} bytes is over the limit of {BODY_MAX}", body.len());
-            return Err(Fault::new(FaultKind::Invalid, message));
+    /// # Errors
+    /// - `NotFound`: the node or the operation is unknown.
+    /// - `Unavailable`: the session failed. The request may have been executed.
+    /// - `Invalid`: the body exceeds [`MAX_BODY_BYTES`].
+    /// - `DeadlineExceeded`: no response arrived within `timeout`.
+    pub async fn call(&self, node: &NodeId, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
+        let deadline = Instant::now() + timeout;
+        let timeout_error = || RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} request to {node} timed out"));
+        if body.len() > MAX_BODY_BYTES {
+            let message = format!("body of {} bytes exceeds the limit of {MAX_BODY_BYTES}", body.len());
+            return Err(RpcError::new(RpcErrorKind::Invalid, message));
         }
-        if *node == self.inner.me.0 {
-            let answer = self.inner.ops.answer(node.clone(), op, body);
-            return timeout_at(deadline, answer).await.map_err(|_| late())?;
+        if *node == self.inner.local_id.0 {
+            let response = self.inner.ops.dispatch(node.clone(), op, body);
+            return timeout_at(deadline, response).await.map_err(|_| timeout_error())?;
         }
-        let (incarnation, address) = self.find(node, limit.min(UNKNOWN_WAIT)).await?;
-        let (answer, answered) = oneshot::channel();
+        let (incarnation, address) = self.resolve(node, timeout.min(DISCOVERY_TIMEOUT)).await?;
+        let (response_tx, response_rx) = oneshot::channel();
         let to = (node.clone(), incarnation);
-        let question = Question { to, from: self.inner.me.clone(), op: op.to_owned(), body, deadline, answer };
-        self.inner.handle.cast(SessionsMsg::Ask(question, address))?;
-        match timeout_at(deadline, answered).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(_)) => Err(Fault::new(FaultKind::Unavailable, "the sessions were restarted")),
-            Err(_) => Err(late()),
+        let request = PendingCall { to, from: self.inner.local_id.clone(), op: op.to_owned(), body, deadline, response_tx };
+        self.inner.handle.cast(SessionsMsg::Call(request, address))?;
+        match timeout_at(deadline, response_rx).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) => Err(RpcError::new(RpcErrorKind::Unavailable, "sessions actor dropped the request")),
+            Err(_) => Err(timeout_error()),
         }
     }
 
-    /// The same as a value that actors can hold.
+    /// Returns [`Self::call`] as a shareable closure.
     #[must_use]
-    pub fn caller(&self) -> Caller {
+    pub fn caller(&self) -> ControlCaller {
         let sessions = self.clone();
-        Arc::new(move |node, op, body, limit| {
+        Arc::new(move |node, op, body, timeout| {
             let sessions = sessions.clone();
-            Box::pin(async move { sessions.call(&node, op, body, limit).await })
+            Box::pin(async move { sessions.call(&node, op, body, timeout).await })
         })
     }
 
-    /// Takes a connected stream that a peer has dialled. Dropped, and so closed, while the actor restarts.
+    /// Accepts an inbound session. The connection is closed if the actor is restarting.
     pub fn accept(&self, stream: SessionStream, from: SocketAddr) {
         if let Err(error) = self.inner.handle.cast(SessionsMsg::Incoming(stream, from)) {
-            tracing::debug!(%from, %error, "a session was not taken");
+            tracing::debug!(%from, %error, "failed to accept session");
         }
     }
 
-    /// Whether a session to this life of a node is open, so that a question to it costs no handshake.
+    /// Returns whether a session to this incarnation is already established.
     #[must_use]
     pub fn is_open(&self, node: &NodeId, incarnation: Incarnation) -> bool {
-        let open = self.inner.open.read().unwrap_or_else(PoisonError::into_inner);
-        open.contains(&(node.clone(), incarnation))
+        let open_peers = self.inner.open_peers.read().unwrap_or_else(PoisonError::into_inner);
+        open_peers.contains(&(node.clone(), incarnation))
     }
 
-    pub(super) fn set_open(&self, open: BTreeSet<Life>) {
-        *self.inner.open.write().unwrap_or_else(PoisonError::into_inner) = open;
+    pub(super) fn set_open_peers(&self, open_peers: BTreeSet<PeerId>) {
+        *self.inner.open_peers.write().unwrap_or_else(PoisonError::into_inner) = open_peers;
     }
 
-    /// The operations this node answers.
+    /// Returns the operations that this node serves.
     #[must_use]
-    pub fn ops(&self) -> &Ops {
+    pub fn ops(&self) -> &OpRegistry {
         &self.inner.ops
     }
 
@@ -132,29 +132,29 @@ impl SessionsHandle {
         &self.inner.handle
     }
 
-    pub(super) fn me(&self) -> (&NodeId, Incarnation) {
-        (&self.inner.me.0, self.inner.me.1)
+    pub(super) fn local_id(&self) -> (&NodeId, Incarnation) {
+        (&self.inner.local_id.0, self.inner.local_id.1)
     }
 
     pub(super) fn snapshot(&self) -> Arc<Snapshot> {
         self.inner.snapshots.borrow().clone()
     }
 
-    /// A peer has asked something: its session is in use.
-    pub(super) fn touched(&self, peer: &Life) {
-        if let Err(error) = self.inner.handle.cast(SessionsMsg::Touched(peer.clone())) {
-            tracing::debug!(%error, "no sessions to touch");
+    /// Resets the idle timer of the session to `peer`.
+    pub(super) fn touch(&self, peer: &PeerId) {
+        if let Err(error) = self.inner.handle.cast(SessionsMsg::Touch(peer.clone())) {
+            tracing::debug!(%error, "failed to reset session idle timer");
         }
     }
 
-    async fn find(&self, node: &NodeId, wait: Duration) -> Result<(Incarnation, SocketAddr), Fault> {
+    async fn resolve(&self, node: &NodeId, wait: Duration) -> Result<(Incarnation, SocketAddr), RpcError> {
         let mut snapshots = self.inner.snapshots.clone();
-        let known = timeout(wait, snapshots.wait_for(|snapshot| snapshot.node(node).is_some())).await;
-        let snapshot = match known {
+        let lookup = timeout(wait, snapshots.wait_for(|snapshot| snapshot.node(node).is_some())).await;
+        let snapshot = match lookup {
             Ok(Ok(snapshot)) => snapshot.clone(),
-            _ => return Err(Fault::new(FaultKind::NotFound, format!("node {node} is not a member"))),
+            _ => return Err(RpcError::new(RpcErrorKind::NotFound, format!("node {node} is not a member"))),
         };
-        let view = snapshot.node(node).ok_or_else(|| Fault::new(FaultKind::NotFound, "not a member"))?;
+        let view = snapshot.node(node).ok_or_else(|| RpcError::new(RpcErrorKind::NotFound, "not a member"))?;
         Ok((view.record.incarnation, view.record.address))
     }
 }

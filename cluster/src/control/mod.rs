@@ -1,18 +1,17 @@
-//! Actor messages between nodes, for control: one question, one answer, always with a deadline.
+//! Control plane: unary RPCs with deadlines between nodes, carried over `ractor_cluster` sessions.
 //!
-//! How [`crate::mesh`] puts it together:
+//! [`crate::mesh`] wires the parts together as follows:
 //!
 //! ```text
-//! let ops = Ops::default();                                           // also given to the control endpoint of links
+//! let ops = OpRegistry::default();  // shared with the control endpoint on links
 //! let sessions = SessionsHandle::new(node, incarnation, ops, directory.watch());
-//! let cookie = cluster;                                               // a guard against misconfiguration alone
-//! supervisor.add(sessions_child(&sessions, cookie, dial)).await?;     // dial: TLS, ALPN `starling-session/1`
+//! supervisor.add(sessions_child(&sessions, cookie, dial)).await?;
 //! supervisor.add(control_child(&sessions)).await?;
-//! sessions.accept(Box::new(tls_stream), from);                        // from the listener, same ALPN
+//! sessions.accept(Box::new(tls_stream), from);  // ALPN `starling-session/1`
 //! sessions.call(&node, "subject/verb", body, timeout).await?;
 //! ```
 //!
-//! Nothing of ractor_cluster is visible outside of this module.
+//! No `ractor_cluster` type is visible outside this module.
 
 mod sessions;
 mod rpc;
@@ -28,14 +27,14 @@ mod tests;
 #[cfg(test)]
 mod tls_tests;
 
-pub use sessions::Dial;
+pub use sessions::SessionDialer;
 pub use sessions::sessions_child;
 pub use server::control_child;
-pub use envelope::BODY_MAX;
+pub use envelope::MAX_BODY_BYTES;
 pub use envelope::hex;
-pub use handle::Caller;
+pub use handle::ControlCaller;
 pub use handle::SessionsHandle;
 pub use ops::OpHandler;
-pub use ops::Ops;
+pub use ops::OpRegistry;
 pub use transport::Duplex;
 pub use transport::SessionStream;

@@ -1,6 +1,6 @@
-//! The control operations of a node: name to handler, shared by sessions and the control endpoint of links.
+//! Registry of control operations, shared by actor sessions and the control endpoint on links.
 //!
-//! Called by whoever serves or answers an operation. Bounds: none of its own; callers bound how many run.
+//! Callers are responsible for limiting concurrency.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,40 +11,40 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::NodeId;
 
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Answers one operation: who asks, with what body.
-pub type OpHandler = Arc<dyn Fn(NodeId, Bytes) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;
+/// Handler for a control operation. Takes the calling node and the request body.
+pub type OpHandler = Arc<dyn Fn(NodeId, Bytes) -> BoxFuture<'static, Result<Bytes, RpcError>> + Send + Sync>;
 
-/// The table of operations. Cheap to clone; all clones are one table.
+/// Maps operation names to handlers. Clones share the same table.
 #[derive(Clone, Default)]
-pub struct Ops {
+pub struct OpRegistry {
     table: Arc<RwLock<BTreeMap<&'static str, OpHandler>>>,
 }
 
-impl std::fmt::Debug for Ops {
+impl std::fmt::Debug for OpRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         f.debug_set().entries(table.keys()).finish()
     }
 }
 
-impl Ops {
+impl OpRegistry {
     /// Registers or replaces an operation, named `subject/verb`.
     pub fn serve(&self, op: &'static str, handler: OpHandler) {
         self.table.write().unwrap_or_else(PoisonError::into_inner).insert(op, handler);
     }
 
-    /// Answers `op` for `from`.
-    pub fn answer(&self, from: NodeId, op: &str, body: Bytes) -> BoxFuture<'static, Result<Bytes, Fault>> {
+    /// Runs the handler for `op`, or fails with `NotFound`.
+    pub fn dispatch(&self, from: NodeId, op: &str, body: Bytes) -> BoxFuture<'static, Result<Bytes, RpcError>> {
         let handler = self.table.read().unwrap_or_else(PoisonError::into_inner).get(op).cloned();
         match handler {
             Some(handler) => handler(from, body),
             None => {
                 let op: String = op.chars().take(80).collect();
-                let fault = Fault::new(FaultKind::NotFound, format!("this node has no operation {op:?}"));
-                Box::pin(std::future::ready(Err(fault)))
+                let error = RpcError::new(RpcErrorKind::NotFound, format!("this node has no operation {op:?}"));
+                Box::pin(std::future::ready(Err(error)))
             }
         }
     }

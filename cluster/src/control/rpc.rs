@@ -1,6 +1,4 @@
-//! One question over one session: find the other side's Control actor, ask, read the answer.
-//!
-//! Run as a task of the Sessions actor. Bounds: the question's deadline, always.
+//! Executes one control RPC over an established session, within the request's deadline.
 
 use std::time::Duration;
 
@@ -15,41 +13,39 @@ use tokio::time::Instant;
 use tokio::time::sleep;
 use tokio::time::timeout_at;
 
-use super::envelope::Answer;
+use super::envelope::ControlResponse;
 use super::envelope::ControlMsg;
 use super::envelope::Envelope;
-use super::envelope::decode_answer;
-use super::envelope::encode;
-use super::session_table::Life;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use super::envelope::decode_response;
+use super::envelope::encode_request;
+use super::session_table::PeerId;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// ractor reports its own timeout like a lost peer; ours comes first, so the two stay apart.
-const GRACE: Duration = Duration::from_millis(500);
-/// While the other side's Control actor is being restarted.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// Makes our deadline fire before ractor's timeout, which is indistinguishable from a lost peer.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
+/// Interval for polling while the peer's Control actor restarts.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A question and where its answer goes. Dropping it tells the asker that there will be none.
-pub(crate) struct Question {
-    pub(super) to: Life,
-    pub(super) from: Life,
+/// An outbound request and its response channel. Dropping it fails the call.
+pub(crate) struct PendingCall {
+    pub(super) to: PeerId,
+    pub(super) from: PeerId,
     pub(super) op: String,
     pub(super) body: Bytes,
     pub(super) deadline: Instant,
-    pub(super) answer: oneshot::Sender<Result<Bytes, Fault>>,
+    pub(super) response_tx: oneshot::Sender<Result<Bytes, RpcError>>,
 }
 
-/// Answers with a fault of this side.
-pub(super) fn refuse(question: Question, fault: Fault) {
-    answer(question.answer, Err(fault));
+pub(super) fn reject(request: PendingCall, error: RpcError) {
+    respond(request.response_tx, Err(error));
 }
 
-/// Asks, and answers within the deadline.
-pub(super) async fn ask(session: ActorRef<NodeSessionMessage>, question: Question) {
-    let Question { to, from, op, body, deadline, answer: port } = question;
-    let late = || Fault::new(FaultKind::DeadlineExceeded, format!("{} gave no answer to {op} in time", to.0));
-    let left = deadline.saturating_duration_since(Instant::now());
-    let deadline_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, request: PendingCall) {
+    let PendingCall { to, from, op, body, deadline, response_tx: reply_tx } = request;
+    let timeout_error = || RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} request to {} timed out", to.0));
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let deadline_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     let envelope = Envelope {
         to: to.clone(),
         from,
@@ -57,56 +53,58 @@ pub(super) async fn ask(session: ActorRef<NodeSessionMessage>, question: Questio
         deadline_ms,
         body: serde_bytes::ByteBuf::from(Vec::from(body)),
     };
-    let outcome = match encode(&envelope) {
-        Ok(bytes) => match timeout_at(deadline, ask_control(&session, &bytes, left + GRACE)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(late()),
+    let result = match encode_request(&envelope) {
+        Ok(bytes) => match timeout_at(deadline, call_control_actors(&session, &bytes, remaining + TIMEOUT_MARGIN)).await {
+            Ok(result) => result,
+            Err(_) => Err(timeout_error()),
         },
-        Err(fault) => Err(fault),
+        Err(error) => Err(error),
     };
-    answer(port, outcome);
+    respond(reply_tx, result);
 }
 
-/// The session's remote actors are the Control actors of the other process: one, unless it is home to several nodes.
-async fn ask_control(session: &ActorRef<NodeSessionMessage>, envelope: &[u8], limit: Duration) -> Result<Bytes, Fault> {
-    let mut asked: Vec<ActorId> = Vec::new();
+/// Tries each Control actor of the peer process. There are several only if that process hosts
+/// several nodes.
+async fn call_control_actors(session: &ActorRef<NodeSessionMessage>, envelope: &[u8], timeout: Duration) -> Result<Bytes, RpcError> {
+    let mut tried: Vec<ActorId> = Vec::new();
     loop {
         let remote = |cell: &ActorCell| matches!(cell.get_id(), ActorId::Remote { .. });
         let children = session.get_children().into_iter().filter(remote);
-        let mut broke = false;
-        for control in children.filter(|cell| !asked.contains(&cell.get_id())).collect::<Vec<_>>() {
-            asked.push(control.get_id());
-            match ask_one(&ActorRef::from(control), envelope.to_vec(), limit).await {
-                Ok(Answer::Done(body)) => return Ok(Bytes::from(body.into_vec())),
-                Ok(Answer::Refused(fault)) => return Err(fault),
-                Ok(Answer::Misrouted) => {}
-                // It may have been the right one, and may have acted: only those that were there beside it are asked.
-                Err(_) => broke = true,
+        let mut failed = false;
+        for control in children.filter(|cell| !tried.contains(&cell.get_id())).collect::<Vec<_>>() {
+            tried.push(control.get_id());
+            match call_actor(&ActorRef::from(control), envelope.to_vec(), timeout).await {
+                Ok(ControlResponse::Success(body)) => return Ok(Bytes::from(body.into_vec())),
+                Ok(ControlResponse::Error(error)) => return Err(error),
+                Ok(ControlResponse::Misrouted) => {}
+                // This actor may have executed the request, so finish the current round but do not
+                // retry after a restart.
+                Err(_) => failed = true,
             }
         }
-        if broke {
-            return Err(lost());
+        if failed {
+            return Err(session_lost_error());
         }
         if session.get_status() >= ractor::ActorStatus::Stopping {
-            return Err(lost());
+            return Err(session_lost_error());
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn ask_one(control: &ActorRef<ControlMsg>, envelope: Vec<u8>, limit: Duration) -> Result<Answer, Fault> {
-    match control.call(|reply| ControlMsg { envelope, reply }, Some(limit)).await {
-        Ok(CallResult::Success(bytes)) => decode_answer(&bytes),
-        Ok(CallResult::Timeout | CallResult::SenderError) | Err(_) => Err(lost()),
+async fn call_actor(control: &ActorRef<ControlMsg>, envelope: Vec<u8>, timeout: Duration) -> Result<ControlResponse, RpcError> {
+    match control.call(|reply| ControlMsg { envelope, reply }, Some(timeout)).await {
+        Ok(CallResult::Success(bytes)) => decode_response(&bytes),
+        Ok(CallResult::Timeout | CallResult::SenderError) | Err(_) => Err(session_lost_error()),
     }
 }
 
-fn lost() -> Fault {
-    Fault::new(FaultKind::Unavailable, "the session broke before the answer")
+fn session_lost_error() -> RpcError {
+    RpcError::new(RpcErrorKind::Unavailable, "session closed before the response arrived")
 }
 
-fn answer(port: oneshot::Sender<Result<Bytes, Fault>>, outcome: Result<Bytes, Fault>) {
-    if port.send(outcome).is_err() {
-        tracing::debug!("the asker no longer waits");
+fn respond(reply_tx: oneshot::Sender<Result<Bytes, RpcError>>, result: Result<Bytes, RpcError>) {
+    if reply_tx.send(result).is_err() {
+        tracing::debug!("control response dropped: caller stopped waiting");
     }
 }

@@ -1,8 +1,8 @@
-//! The Control actor: the only actor of a node that other nodes can see. Answers operations.
+//! The Control actor serves control operations. It is the only actor visible to other nodes.
 //!
-//! Owns: the tasks that answer, at most [`ANSWERS_MAX`]. Parent: the node's root. Children: none. Bound: beyond the
-//! running answers a question is refused as overloaded, at once. If it dies: the questions under way are
-//! answered by nobody and time out at their asker; the new one is announced to all sessions by itself.
+//! Requests beyond [`MAX_INFLIGHT_REQUESTS`] are rejected as overloaded. A restart loses in-flight
+//! requests, which time out at the caller. The new actor is announced to all sessions
+//! automatically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +18,24 @@ use starling_ids::NodeId;
 use starling_metrics::Metric;
 
 use super::SessionsHandle;
-use super::envelope::Answer;
+use super::envelope::ControlResponse;
 use super::envelope::ControlMsg;
 use super::envelope::Envelope;
-use super::envelope::decode;
-use super::envelope::encode_answer;
+use super::envelope::decode_request;
+use super::envelope::encode_response;
 use crate::supervision::ChildSpec;
 use crate::supervision::Handle;
 use crate::supervision::Restart;
 use crate::supervision::TaskOwner;
 use crate::supervision::child;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Answers under way at one time.
-const ANSWERS_MAX: usize = 1024;
-/// No answer takes longer, whatever the asker allows.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
+const MAX_INFLIGHT_REQUESTS: usize = 1024;
+/// Upper bound on the timeout requested by the caller.
+const MAX_HANDLER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How to start the Control actor of a node.
+/// Returns the child specification of the Control actor.
 #[must_use]
 pub fn control_child(sessions: &SessionsHandle) -> ChildSpec {
     let handle: Handle<ControlMsg> = Handle::new();
@@ -61,7 +60,7 @@ impl Actor for Control {
         _myself: ActorRef<ControlMsg>,
         sessions: SessionsHandle,
     ) -> Result<State, ActorProcessingErr> {
-        Ok(State { sessions, tasks: TaskOwner::isolated(ANSWERS_MAX) })
+        Ok(State { sessions, tasks: TaskOwner::isolated(MAX_INFLIGHT_REQUESTS) })
     }
 
     async fn handle(
@@ -71,67 +70,68 @@ impl Actor for Control {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         let ControlMsg { envelope, reply } = message;
-        match decode(&envelope).and_then(|envelope| state.admit(envelope)) {
-            Ok(Some(envelope)) => state.answer(envelope, reply),
-            Ok(None) => send(reply, Answer::Misrouted),
-            Err(fault) => send(reply, Answer::Refused(fault)),
+        match decode_request(&envelope).and_then(|envelope| state.check_target(envelope)) {
+            Ok(Some(envelope)) => state.spawn_handler(envelope, reply),
+            Ok(None) => send(reply, ControlResponse::Misrouted),
+            Err(error) => send(reply, ControlResponse::Error(error)),
         }
         Ok(())
     }
 }
 
 impl State {
-    /// `None`: it is for another node. A fault: it is for another life of this one.
-    fn admit(&self, envelope: Envelope) -> Result<Option<Envelope>, Fault> {
-        let (node, current) = self.sessions.me();
-        let (to, wanted) = &envelope.to;
+    /// Returns `None` if the request targets another node, and an error if it targets another
+    /// incarnation.
+    fn check_target(&self, envelope: Envelope) -> Result<Option<Envelope>, RpcError> {
+        let (node, current) = self.sessions.local_id();
+        let (to, requested) = &envelope.to;
         if to != node {
             return Ok(None);
         }
-        if *wanted != current {
-            metrics::counter!(Metric::StaleRefused.name(), "kind" => "control").increment(1);
-            return Err(stale(node, *wanted, current));
+        if *requested != current {
+            metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "control").increment(1);
+            return Err(stale_incarnation_error(node, *requested, current));
         }
         Ok(Some(envelope))
     }
 
-    fn answer(&self, envelope: Envelope, reply: RpcReplyPort<Vec<u8>>) {
+    fn spawn_handler(&self, envelope: Envelope, reply: RpcReplyPort<Vec<u8>>) {
         let Envelope { from, op, deadline_ms, body, .. } = envelope;
-        self.sessions.touched(&from);
-        let limit = Duration::from_millis(deadline_ms).min(ANSWER_TIME_MAX);
-        let answer = self.sessions.ops().answer(from.0, &op, Bytes::from(body.into_vec()));
-        // The port travels in a slot, so that a refused task leaves it here.
+        self.sessions.touch(&from);
+        let timeout = Duration::from_millis(deadline_ms).min(MAX_HANDLER_TIMEOUT);
+        let handler = self.sessions.ops().dispatch(from.0, &op, Bytes::from(body.into_vec()));
+        // Share the reply port so that an error can still be sent if the spawn is rejected.
         let port = Arc::new(std::sync::Mutex::new(Some(reply)));
-        let taken = port.clone();
-        let started = self.tasks.tasks().spawn(async move {
-            let outcome = tokio::time::timeout(limit, answer).await;
-            let answer = match outcome {
-                Ok(Ok(body)) => Answer::Done(ByteBuf::from(Vec::from(body))),
-                Ok(Err(fault)) => Answer::Refused(fault),
-                Err(_) => Answer::Refused(Fault::new(FaultKind::DeadlineExceeded, format!("{op} took too long"))),
+        let task_port = port.clone();
+        let started = self.tasks.spawner().spawn(async move {
+            let result = tokio::time::timeout(timeout, handler).await;
+            let response = match result {
+                Ok(Ok(body)) => ControlResponse::Success(ByteBuf::from(Vec::from(body))),
+                Ok(Err(error)) => ControlResponse::Error(error),
+                Err(_) => ControlResponse::Error(RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} timed out"))),
             };
-            if let Some(reply) = take(&taken) {
-                send(reply, answer);
+            if let Some(reply) = take_reply_port(&task_port) {
+                send(reply, response);
             }
         });
-        if !started && let Some(reply) = take(&port) {
-            let fault = Fault::new(FaultKind::Overloaded, "too many questions under way").retry_after_ms(100);
-            send(reply, Answer::Refused(fault));
+        if !started && let Some(reply) = take_reply_port(&port) {
+            let error = RpcError::new(RpcErrorKind::Overloaded, "too many in-flight control requests").retry_after_ms(100);
+            send(reply, ControlResponse::Error(error));
         }
     }
 }
 
-fn take(port: &std::sync::Mutex<Option<RpcReplyPort<Vec<u8>>>>) -> Option<RpcReplyPort<Vec<u8>>> {
+fn take_reply_port(port: &std::sync::Mutex<Option<RpcReplyPort<Vec<u8>>>>) -> Option<RpcReplyPort<Vec<u8>>> {
     port.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take()
 }
 
-fn stale(node: &NodeId, wanted: Incarnation, current: Incarnation) -> Fault {
-    let message = format!("node {node} is in incarnation {current}, the question was for {wanted}");
-    Fault::new(FaultKind::StaleIncarnation, message)
+fn stale_incarnation_error(node: &NodeId, requested: Incarnation, current: Incarnation) -> RpcError {
+    let message = format!("node {node} is in incarnation {current}, but the request targeted {requested}");
+    RpcError::new(RpcErrorKind::StaleIncarnation, message)
 }
 
-fn send(reply: RpcReplyPort<Vec<u8>>, answer: Answer) {
-    if reply.send(encode_answer(answer)).is_err() {
-        tracing::debug!("the asker no longer waits");
+fn send(reply: RpcReplyPort<Vec<u8>>, response: ControlResponse) {
+    if reply.send(encode_response(response)).is_err() {
+        tracing::debug!("control response dropped: caller stopped waiting");
     }
 }

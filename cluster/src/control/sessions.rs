@@ -1,8 +1,9 @@
-//! The Sessions actor: makes actor sessions on demand, closes those that are idle or lead to nobody, asks over them.
+//! The Sessions actor opens control sessions on demand, sends requests over them and closes unused
+//! ones.
 //!
-//! Owns: the node server of ractor_cluster (its child, and through it all sessions), one task for each dial and each
-//! question. Parent: the node's root. Bound: [`TASKS_MAX`] tasks; waiters and peers as in the table. If it dies: all
-//! sessions end, the questions under way fail as unavailable, and new ones dial again.
+//! It owns the `ractor_cluster` node server and one task per dial or request, up to [`MAX_TASKS`].
+//! A restart closes all sessions and fails in-flight requests as unavailable. Later requests
+//! redial.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -27,52 +28,52 @@ use starling_ids::NodeId;
 use starling_metrics::Metric;
 
 use super::SessionsHandle;
-use super::rpc::Question;
-use super::rpc::ask;
-use super::rpc::refuse;
+use super::rpc::PendingCall;
+use super::rpc::execute_call;
+use super::rpc::reject;
 use super::envelope::parse_session_name;
 use super::envelope::session_name;
-use super::session_table::Life;
-use super::session_table::Next;
-use super::session_table::Table;
+use super::session_table::PeerId;
+use super::session_table::SessionAction;
+use super::session_table::SessionTable;
 use super::transport::SessionStream;
-use super::transport::Transport;
+use super::transport::SessionTransport;
 use crate::supervision::ChildSpec;
 use crate::supervision::Restart;
 use crate::supervision::TaskOwner;
 use crate::supervision::child;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Dials and questions under way at one time.
-const TASKS_MAX: usize = 8192;
-/// Largest frame taken from a peer: a body and what surrounds it.
-const FRAME_MAX: u64 = 1 << 20;
-/// Sessions that came in and did not become ready are closed after this long.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-const SWEEP_EVERY: Duration = Duration::from_millis(500);
+/// Limit on concurrent dials and requests.
+const MAX_TASKS: usize = 8192;
+/// Maximum inbound frame size, including the envelope.
+const MAX_FRAME_BYTES: u64 = 1 << 20;
+/// Time allowed for an opened session to become ready.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Makes a connected stream to a node at an address.
-pub type Dial = Arc<dyn Fn(NodeId, SocketAddr) -> BoxFuture<'static, io::Result<SessionStream>> + Send + Sync>;
+/// Connects to a node at the given address.
+pub type SessionDialer = Arc<dyn Fn(NodeId, SocketAddr) -> BoxFuture<'static, io::Result<SessionStream>> + Send + Sync>;
 
-/// How to start the Sessions actor behind `handle`. `cookie` guards against misconfiguration; the streams guard themselves.
+/// Returns the child specification of the Sessions actor. `cookie` only detects misconfiguration;
+/// the streams must already be authenticated.
 #[must_use]
-pub fn sessions_child(handle: &SessionsHandle, cookie: String, dial: Dial) -> ChildSpec {
+pub fn sessions_child(handle: &SessionsHandle, cookie: String, dial: SessionDialer) -> ChildSpec {
     let sessions = handle.clone();
     child("sessions", "sessions", Restart::Permanent, handle.actor(), move || {
-        (Sessions, Start { sessions: sessions.clone(), cookie: cookie.clone(), dial: dial.clone() })
+        (Sessions, SessionsArgs { sessions: sessions.clone(), cookie: cookie.clone(), dial: dial.clone() })
     })
 }
 
-/// What the actor is told.
 pub(crate) enum SessionsMsg {
-    Ask(Question, SocketAddr),
+    Call(PendingCall, SocketAddr),
     Incoming(SessionStream, SocketAddr),
-    Dialled(Life, io::Result<SessionStream>),
+    Dialed(PeerId, io::Result<SessionStream>),
     Opened(ActorRef<NodeSessionMessage>),
     Ready(ActorRef<NodeSessionMessage>, String),
     Closed(ActorId),
-    Touched(Life),
+    Touch(PeerId),
     Sweep,
 }
 
@@ -80,24 +81,23 @@ impl ractor::Message for SessionsMsg {}
 
 struct Sessions;
 
-struct Start {
+struct SessionsArgs {
     sessions: SessionsHandle,
     cookie: String,
-    dial: Dial,
+    dial: SessionDialer,
 }
 
 struct State {
-    start: Start,
+    args: SessionsArgs,
     server: ActorRef<NodeServerMessage>,
-    table: Table<ActorRef<NodeSessionMessage>, Question>,
-    /// Opened and not ready yet.
-    shaking: HashMap<ActorId, (ActorRef<NodeSessionMessage>, Instant)>,
+    table: SessionTable<ActorRef<NodeSessionMessage>, PendingCall>,
+    handshaking: HashMap<ActorId, (ActorRef<NodeSessionMessage>, Instant)>,
     tasks: TaskOwner,
 }
 
 impl Drop for State {
     fn drop(&mut self) {
-        self.start.sessions.set_open(BTreeSet::new());
+        self.args.sessions.set_open_peers(BTreeSet::new());
         metrics::gauge!(Metric::SessionsOpen.name()).set(0.0);
     }
 }
@@ -105,24 +105,24 @@ impl Drop for State {
 impl Actor for Sessions {
     type Msg = SessionsMsg;
     type State = State;
-    type Arguments = Start;
+    type Arguments = SessionsArgs;
 
-    async fn pre_start(&self, myself: ActorRef<SessionsMsg>, start: Start) -> Result<State, ActorProcessingErr> {
-        let (node, incarnation) = start.sessions.me();
+    async fn pre_start(&self, myself: ActorRef<SessionsMsg>, args: SessionsArgs) -> Result<State, ActorProcessingErr> {
+        let (node, incarnation) = args.sessions.local_id();
         let (name, host) = session_name(node, incarnation);
         let mode = Some(NodeConnectionMode::Isolated);
-        // Its own listener is not used: it stays on loopback, on a port that is told to nobody.
-        let server = NodeServer::new(0, start.cookie.clone(), name, host, None, mode)
+        // The built-in listener is unused, so bind it to an unadvertised loopback port.
+        let server = NodeServer::new(0, args.cookie.clone(), name, host, None, mode)
             .with_listen_addr(std::net::Ipv4Addr::LOCALHOST.into())
-            .with_max_inbound_frame_size(FRAME_MAX);
-        let (server, _ended) = Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
-        let subscription = Box::new(Events(myself.clone()));
+            .with_max_inbound_frame_size(MAX_FRAME_BYTES);
+        let (server, _join_handle) = Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
+        let subscription = Box::new(SessionEventForwarder(myself.clone()));
         server.cast(NodeServerMessage::SubscribeToEvents { id: "sessions".into(), subscription })?;
-        let tasks = TaskOwner::new(TASKS_MAX, &myself);
-        if !tasks.tasks().spawn(sweep_clock(myself)) {
-            return Err("the sessions have no clock".into());
+        let tasks = TaskOwner::new(MAX_TASKS, &myself);
+        if !tasks.spawner().spawn(run_sweep_timer(myself)) {
+            return Err("failed to start the session sweep timer".into());
         }
-        Ok(State { start, server, table: Table::new(), shaking: HashMap::new(), tasks })
+        Ok(State { args, server, table: SessionTable::new(), handshaking: HashMap::new(), tasks })
     }
 
     async fn handle(
@@ -133,23 +133,23 @@ impl Actor for Sessions {
     ) -> Result<(), ActorProcessingErr> {
         let now = Instant::now();
         match message {
-            SessionsMsg::Ask(question, address) => state.ask(&myself, question, address, now),
+            SessionsMsg::Call(request, address) => state.route_call(&myself, request, address, now),
             SessionsMsg::Incoming(stream, from) => state.open(stream, from.to_string(), true)?,
-            SessionsMsg::Dialled(life, Ok(stream)) => {
-                state.table.dialled(&life, now);
-                state.open(stream, life.0.to_string(), false)?;
+            SessionsMsg::Dialed(peer_id, Ok(stream)) => {
+                state.table.on_dialed(&peer_id, now);
+                state.open(stream, peer_id.0.to_string(), false)?;
             }
-            SessionsMsg::Dialled(life, Err(error)) => {
-                let fault = Fault::new(FaultKind::Unavailable, format!("no session to {}: {error}", life.0));
-                let waiters = state.table.failed(&life, now, rand::random());
-                waiters.into_iter().for_each(|question| refuse(question, fault.clone()));
+            SessionsMsg::Dialed(peer_id, Err(error)) => {
+                let rpc_error = RpcError::new(RpcErrorKind::Unavailable, format!("no session to {}: {error}", peer_id.0));
+                let waiters = state.table.on_connect_failed(&peer_id, now, rand::random());
+                waiters.into_iter().for_each(|request| reject(request, rpc_error.clone()));
             }
             SessionsMsg::Opened(session) => {
-                state.shaking.insert(session.get_id(), (session, now));
+                state.handshaking.insert(session.get_id(), (session, now));
             }
-            SessionsMsg::Ready(session, name) => state.ready(session, &name, now),
-            SessionsMsg::Closed(session) => state.closed(session),
-            SessionsMsg::Touched(life) => state.table.touched(&life, now),
+            SessionsMsg::Ready(session, name) => state.on_ready(session, &name, now),
+            SessionsMsg::Closed(session) => state.on_closed(session),
+            SessionsMsg::Touch(peer_id) => state.table.touch(&peer_id, now),
             SessionsMsg::Sweep => state.sweep(now),
         }
         Ok(())
@@ -157,131 +157,131 @@ impl Actor for Sessions {
 }
 
 impl State {
-    fn ask(&mut self, myself: &ActorRef<SessionsMsg>, question: Question, address: SocketAddr, now: Instant) {
-        let life = question.to.clone();
-        if let Some(another) = self.table.found_at(&life, address, now) {
-            another.stop(Some("the name is another process's now".into()));
+    fn route_call(&mut self, myself: &ActorRef<SessionsMsg>, request: PendingCall, address: SocketAddr, now: Instant) {
+        let peer_id = request.to.clone();
+        if let Some(stale_session) = self.table.update_address(&peer_id, address, now) {
+            stale_session.stop(Some("peer address changed".into()));
         }
-        match self.table.want(&life, question, now) {
-            Next::Ask(session, question) => self.run(session, question),
-            Next::Dial => self.dial(myself, life, address, now),
-            Next::Wait => {}
-            Next::NotNow(question, wait) => {
-                let fault = Fault::new(FaultKind::Unavailable, format!("the last dial of {} failed", life.0));
-                refuse(question, fault.retry_after_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
+        match self.table.acquire(&peer_id, request, now) {
+            SessionAction::Send(session, request) => self.spawn_call(session, request),
+            SessionAction::Dial => self.dial(myself, peer_id, address, now),
+            SessionAction::Wait => {}
+            SessionAction::Backoff(request, wait) => {
+                let error = RpcError::new(RpcErrorKind::Unavailable, format!("the last dial of {} failed", peer_id.0));
+                reject(request, error.retry_after_ms(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)));
             }
-            Next::Full(question) => {
-                refuse(question, Fault::new(FaultKind::Overloaded, format!("too many questions wait for {}", life.0)));
+            SessionAction::Full(request) => {
+                reject(request, RpcError::new(RpcErrorKind::Overloaded, format!("too many requests queued for {}", peer_id.0)));
             }
         }
     }
 
-    fn run(&self, session: ActorRef<NodeSessionMessage>, question: Question) {
-        // A question that is dropped with its task tells its asker so.
-        if !self.tasks.tasks().spawn(ask(session, question)) {
-            tracing::warn!("too many questions under way; one was refused");
+    fn spawn_call(&self, session: ActorRef<NodeSessionMessage>, request: PendingCall) {
+        // A rejected spawn drops the request, which fails the call.
+        if !self.tasks.spawner().spawn(execute_call(session, request)) {
+            tracing::warn!("control request rejected: too many in flight");
         }
     }
 
-    fn dial(&mut self, myself: &ActorRef<SessionsMsg>, life: Life, address: SocketAddr, now: Instant) {
-        let stream = (self.start.dial)(life.0.clone(), address);
-        let (answer_to, dialled) = (myself.clone(), life.clone());
-        let started = self.tasks.tasks().spawn(async move {
-            let outcome = stream.await;
-            tell(&answer_to, SessionsMsg::Dialled(dialled, outcome));
+    fn dial(&mut self, myself: &ActorRef<SessionsMsg>, peer_id: PeerId, address: SocketAddr, now: Instant) {
+        let stream = (self.args.dial)(peer_id.0.clone(), address);
+        let (actor, dialed_peer) = (myself.clone(), peer_id.clone());
+        let started = self.tasks.spawner().spawn(async move {
+            let result = stream.await;
+            notify(&actor, SessionsMsg::Dialed(dialed_peer, result));
         });
         if !started {
-            let fault = Fault::new(FaultKind::Overloaded, "too many dials and questions under way");
-            let waiters = self.table.failed(&life, now, 0.0);
-            waiters.into_iter().for_each(|question| refuse(question, fault.clone()));
+            let error = RpcError::new(RpcErrorKind::Overloaded, "too many in-flight dials and control requests");
+            let waiters = self.table.on_connect_failed(&peer_id, now, 0.0);
+            waiters.into_iter().for_each(|request| reject(request, error.clone()));
         }
     }
 
     fn open(&self, stream: SessionStream, peer: String, is_server: bool) -> Result<(), ActorProcessingErr> {
-        let stream = Box::new(Transport { stream, peer });
+        let stream = Box::new(SessionTransport { stream, peer });
         Ok(self.server.cast(NodeServerMessage::ConnectionOpenedExternal { stream, is_server })?)
     }
 
-    fn ready(&mut self, session: ActorRef<NodeSessionMessage>, name: &str, now: Instant) {
-        self.shaking.remove(&session.get_id());
-        let Some(life) = parse_session_name(name) else {
+    fn on_ready(&mut self, session: ActorRef<NodeSessionMessage>, name: &str, now: Instant) {
+        self.handshaking.remove(&session.get_id());
+        let Some(peer_id) = parse_session_name(name) else {
             session.stop(Some("not a node of this cluster".into()));
             return;
         };
-        for question in self.table.ready(&life, session.clone(), now) {
-            self.run(session.clone(), question);
+        for request in self.table.on_ready(&peer_id, session.clone(), now) {
+            self.spawn_call(session.clone(), request);
         }
-        self.count();
+        self.publish_open_peers();
     }
 
-    fn closed(&mut self, session: ActorId) {
-        self.shaking.remove(&session);
-        self.table.closed_where(|known| known.get_id() == session);
-        self.count();
+    fn on_closed(&mut self, session: ActorId) {
+        self.handshaking.remove(&session);
+        self.table.remove_sessions(|existing| existing.get_id() == session);
+        self.publish_open_peers();
     }
 
     fn sweep(&mut self, now: Instant) {
-        self.shaking.retain(|_, (session, since)| {
-            let late = now - *since > HANDSHAKE_MAX;
-            if late {
-                session.stop(Some("no handshake".into()));
+        self.handshaking.retain(|_, (session, since)| {
+            let timed_out = now - *since > HANDSHAKE_TIMEOUT;
+            if timed_out {
+                session.stop(Some("handshake timed out".into()));
             }
-            !late
+            !timed_out
         });
-        let snapshot = self.start.sessions.snapshot();
-        let is_member = |(node, incarnation): &Life| {
+        let snapshot = self.args.sessions.snapshot();
+        let is_member = |(node, incarnation): &PeerId| {
             snapshot.node(node).is_some_and(|view| view.record.incarnation == *incarnation)
         };
         let swept = self.table.sweep(is_member, now, rand::random());
         for session in swept.close {
-            session.stop(Some("idle, or no member any more".into()));
+            session.stop(Some("peer is idle or no longer a member".into()));
         }
-        for question in swept.fail {
-            let fault = Fault::new(FaultKind::Unavailable, format!("no session to {} could be made", question.to.0));
-            refuse(question, fault);
+        for request in swept.fail {
+            let error = RpcError::new(RpcErrorKind::Unavailable, format!("failed to establish a session to {}", request.to.0));
+            reject(request, error);
         }
-        self.count();
+        self.publish_open_peers();
     }
 
-    fn count(&self) {
-        let lives: BTreeSet<Life> = self.table.open().cloned().collect();
-        let open = u32::try_from(lives.len()).unwrap_or(u32::MAX);
-        self.start.sessions.set_open(lives);
+    fn publish_open_peers(&self) {
+        let peers: BTreeSet<PeerId> = self.table.open_peers().cloned().collect();
+        let open = u32::try_from(peers.len()).unwrap_or(u32::MAX);
+        self.args.sessions.set_open_peers(peers);
         metrics::gauge!(Metric::SessionsOpen.name()).set(f64::from(open));
     }
 }
 
-async fn sweep_clock(myself: ActorRef<SessionsMsg>) {
+async fn run_sweep_timer(myself: ActorRef<SessionsMsg>) {
     loop {
-        tokio::time::sleep(SWEEP_EVERY).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         if myself.cast(SessionsMsg::Sweep).is_err() {
             return;
         }
     }
 }
 
-fn tell(actor: &ActorRef<SessionsMsg>, message: SessionsMsg) {
+fn notify(actor: &ActorRef<SessionsMsg>, message: SessionsMsg) {
     if actor.cast(message).is_err() {
-        tracing::debug!("the sessions actor is gone");
+        tracing::debug!("sessions actor has stopped");
     }
 }
 
-/// Brings the node server's news to the actor.
-struct Events(ActorRef<SessionsMsg>);
+/// Forwards node server events to the Sessions actor.
+struct SessionEventForwarder(ActorRef<SessionsMsg>);
 
-impl NodeEventSubscription for Events {
+impl NodeEventSubscription for SessionEventForwarder {
     fn node_session_opened(&self, session: NodeServerSessionInformation) {
-        tell(&self.0, SessionsMsg::Opened(session.actor));
+        notify(&self.0, SessionsMsg::Opened(session.actor));
     }
 
     fn node_session_disconnected(&self, session: NodeServerSessionInformation) {
-        tell(&self.0, SessionsMsg::Closed(session.actor.get_id()));
+        notify(&self.0, SessionsMsg::Closed(session.actor.get_id()));
     }
 
     fn node_session_authenticated(&self, _session: NodeServerSessionInformation) {}
 
     fn node_session_ready(&self, session: NodeServerSessionInformation) {
         let name = session.peer_name.map(|name| name.name).unwrap_or_default();
-        tell(&self.0, SessionsMsg::Ready(session.actor, name));
+        notify(&self.0, SessionsMsg::Ready(session.actor, name));
     }
 }

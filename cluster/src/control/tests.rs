@@ -1,4 +1,4 @@
-//! Sessions between two nodes of one process, over real ractor_cluster sessions on loopback pipes.
+//! Tests `ractor_cluster` sessions between in-process nodes over loopback TCP.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,19 +19,19 @@ use crate::record::NodeRecord;
 use crate::record::NodeState;
 use crate::record::NodeView;
 use crate::record::Snapshot;
-use crate::supervision::ActorBook;
-use crate::supervision::Policy;
+use crate::supervision::ActorRegistry;
+use crate::supervision::RestartPolicy;
 use crate::supervision::SupervisorHandle;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-const WAIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-struct Node {
+struct TestNode {
     name: NodeId,
     sessions: SessionsHandle,
-    ops: Ops,
-    book: ActorBook,
+    ops: OpRegistry,
+    registry: ActorRegistry,
     root: SupervisorHandle,
     dials: Arc<Mutex<usize>>,
     _accepting: JoinSet<()>,
@@ -41,153 +41,153 @@ fn name(text: &str) -> NodeId {
     NodeId::new(text).unwrap()
 }
 
-/// Nodes that know each other, each with its Sessions and Control actors and a plain TCP listener.
-async fn nodes(names: &[(&str, u64)]) -> (Vec<Node>, watch::Sender<Arc<Snapshot>>) {
-    let (told, snapshots) = watch::channel(Arc::new(Snapshot::default()));
+/// Starts nodes that share a directory snapshot and listen on plain TCP.
+async fn start_nodes(names: &[(&str, u64)]) -> (Vec<TestNode>, watch::Sender<Arc<Snapshot>>) {
+    let (snapshot_tx, snapshots) = watch::channel(Arc::new(Snapshot::default()));
     let (mut nodes, mut records) = (Vec::new(), BTreeMap::new());
-    for (text, boot) in names {
+    for (text, incarnation) in names {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        records.insert(name(text), record(text, *boot, address));
-        nodes.push(node(text, *boot, listener, snapshots.clone()).await);
+        records.insert(name(text), record(text, *incarnation, address));
+        nodes.push(start_node(text, *incarnation, listener, snapshots.clone()).await);
     }
-    told.send_replace(Arc::new(Snapshot { nodes: records.into_values().collect() }));
-    (nodes, told)
+    snapshot_tx.send_replace(Arc::new(Snapshot { nodes: records.into_values().collect() }));
+    (nodes, snapshot_tx)
 }
 
-fn record(text: &str, boot: u64, address: SocketAddr) -> NodeView {
-    let record = NodeRecord { version: 1, ..NodeRecord::new(name(text), Incarnation(boot), address) };
+fn record(text: &str, incarnation: u64, address: SocketAddr) -> NodeView {
+    let record = NodeRecord { version: 1, ..NodeRecord::new(name(text), Incarnation(incarnation), address) };
     NodeView { record: Arc::new(record), state: NodeState::Alive }
 }
 
-async fn node(text: &str, boot: u64, listener: TcpListener, snapshots: watch::Receiver<Arc<Snapshot>>) -> Node {
-    let (ops, book) = (Ops::default(), ActorBook::default());
-    let root = SupervisorHandle::root(book.clone(), Policy::default()).await.unwrap();
-    let sessions = SessionsHandle::new(name(text), Incarnation(boot), ops.clone(), snapshots);
+async fn start_node(text: &str, incarnation: u64, listener: TcpListener, snapshots: watch::Receiver<Arc<Snapshot>>) -> TestNode {
+    let (ops, registry) = (OpRegistry::default(), ActorRegistry::default());
+    let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default()).await.unwrap();
+    let sessions = SessionsHandle::new(name(text), Incarnation(incarnation), ops.clone(), snapshots);
     let dials = Arc::new(Mutex::new(0));
-    let counted = dials.clone();
-    let dial: Dial = Arc::new(move |_node, address| {
-        *counted.lock().unwrap() += 1;
+    let dial_count = dials.clone();
+    let dial: SessionDialer = Arc::new(move |_node, address| {
+        *dial_count.lock().unwrap() += 1;
         Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as SessionStream) })
     });
     root.add(sessions_child(&sessions, hex(b"cookie"), dial)).await.unwrap();
     root.add(control_child(&sessions)).await.unwrap();
     let mut accepting = JoinSet::new();
-    let taker = sessions.clone();
+    let acceptor = sessions.clone();
     accepting.spawn(async move {
         while let Ok((stream, from)) = listener.accept().await {
-            taker.accept(Box::new(stream), from);
+            acceptor.accept(Box::new(stream), from);
         }
     });
-    Node { name: name(text), sessions, ops, book, root, dials, _accepting: accepting }
+    TestNode { name: name(text), sessions, ops, registry, root, dials, _accepting: accepting }
 }
 
-fn echo(ops: &Ops) {
+fn serve_echo(ops: &OpRegistry) {
     ops.serve(
         "test/echo",
         Arc::new(|from, body| {
-            let said = [from.as_str().as_bytes(), b": ", &body].concat();
-            Box::pin(std::future::ready(Ok(Bytes::from(said))))
+            let response = [from.as_str().as_bytes(), b": ", &body].concat();
+            Box::pin(std::future::ready(Ok(Bytes::from(response))))
         }),
     );
 }
 
-async fn ask(from: &Node, to: &Node, op: &str, body: &'static [u8], limit: Duration) -> Result<Bytes, Fault> {
-    from.sessions.call(&to.name, op, Bytes::from_static(body), limit).await
+async fn call(from: &TestNode, to: &TestNode, op: &str, body: &'static [u8], timeout: Duration) -> Result<Bytes, RpcError> {
+    from.sessions.call(&to.name, op, Bytes::from_static(body), timeout).await
 }
 
-/// Asks until it works; a session or an actor may be on its way.
-async fn ask_until(from: &Node, to: &Node, op: &str) -> Bytes {
-    let asking = async {
+/// Retries while the session or the actor is starting.
+async fn call_with_retry(from: &TestNode, to: &TestNode, op: &str) -> Bytes {
+    let attempts = async {
         loop {
-            match ask(from, to, op, b"hi", Duration::from_secs(2)).await {
-                Ok(answer) => return answer,
-                Err(fault) => assert!(fault.kind.elsewhere() || fault.kind == FaultKind::DeadlineExceeded, "{fault}"),
+            match call(from, to, op, b"hi", Duration::from_secs(2)).await {
+                Ok(response) => return response,
+                Err(error) => assert!(error.kind.is_retryable_elsewhere() || error.kind == RpcErrorKind::DeadlineExceeded, "{error}"),
             }
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(WAIT, asking).await.expect("an answer in time")
+    tokio::time::timeout(TIMEOUT, attempts).await.expect("call should succeed before the timeout")
 }
 
 #[tokio::test]
-async fn nodes_ask_each_other_over_one_session() {
-    let (nodes, _told) = nodes(&[("sa", 1), ("sb", 4)]).await;
-    nodes.iter().for_each(|node| echo(&node.ops));
-    let answers = futures::future::join_all((0..20).map(|_| ask(&nodes[0], &nodes[1], "test/echo", b"hi", WAIT))).await;
-    assert!(answers.iter().all(|answer| *answer == Ok(Bytes::from_static(b"sa: hi"))), "{answers:?}");
-    assert_eq!(*nodes[0].dials.lock().unwrap(), 1, "one dial for all who wait");
-    assert_eq!(ask(&nodes[1], &nodes[0], "test/echo", b"yo", WAIT).await, Ok(Bytes::from_static(b"sb: yo")));
-    assert_eq!(*nodes[1].dials.lock().unwrap(), 0, "the other way uses the same session");
-    assert_eq!(ask(&nodes[0], &nodes[0], "test/echo", b"me", WAIT).await, Ok(Bytes::from_static(b"sa: me")));
+async fn calls_in_both_directions_share_one_session() {
+    let (nodes, _snapshot_tx) = start_nodes(&[("sa", 1), ("sb", 4)]).await;
+    nodes.iter().for_each(|node| serve_echo(&node.ops));
+    let responses = futures::future::join_all((0..20).map(|_| call(&nodes[0], &nodes[1], "test/echo", b"hi", TIMEOUT))).await;
+    assert!(responses.iter().all(|response| *response == Ok(Bytes::from_static(b"sa: hi"))), "{responses:?}");
+    assert_eq!(*nodes[0].dials.lock().unwrap(), 1, "concurrent calls must share one dial");
+    assert_eq!(call(&nodes[1], &nodes[0], "test/echo", b"yo", TIMEOUT).await, Ok(Bytes::from_static(b"sb: yo")));
+    assert_eq!(*nodes[1].dials.lock().unwrap(), 0, "the reverse direction must reuse the session");
+    assert_eq!(call(&nodes[0], &nodes[0], "test/echo", b"me", TIMEOUT).await, Ok(Bytes::from_static(b"sa: me")));
 }
 
 #[tokio::test]
-async fn each_failure_has_its_kind() {
-    let (nodes, told) = nodes(&[("fa", 1), ("fb", 1)]).await;
-    echo(&nodes[1].ops);
+async fn failures_map_to_error_kinds() {
+    let (nodes, snapshot_tx) = start_nodes(&[("fa", 1), ("fb", 1)]).await;
+    serve_echo(&nodes[1].ops);
     nodes[1].ops.serve("test/never", Arc::new(|_, _| Box::pin(std::future::pending())));
-    nodes[1].ops.serve("test/huge", Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; BODY_MAX + 1].into())))));
-    let kind = |outcome: Result<Bytes, Fault>| outcome.expect_err("a fault").kind;
-    assert_eq!(kind(ask(&nodes[0], &nodes[1], "test/none", b"", WAIT).await), FaultKind::NotFound);
-    assert_eq!(kind(ask(&nodes[0], &nodes[1], "test/huge", b"", WAIT).await), FaultKind::Internal);
+    nodes[1].ops.serve("test/huge", Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))));
+    let kind = |result: Result<Bytes, RpcError>| result.expect_err("call should fail").kind;
+    assert_eq!(kind(call(&nodes[0], &nodes[1], "test/none", b"", TIMEOUT).await), RpcErrorKind::NotFound);
+    assert_eq!(kind(call(&nodes[0], &nodes[1], "test/huge", b"", TIMEOUT).await), RpcErrorKind::Internal);
     let short = Duration::from_millis(50);
-    assert_eq!(kind(ask(&nodes[0], &nodes[1], "test/never", b"", short).await), FaultKind::DeadlineExceeded);
-    let long = Bytes::from(vec![0; BODY_MAX + 1]);
-    let outcome = nodes[0].sessions.call(&nodes[1].name, "test/echo", long, WAIT).await;
-    assert_eq!(kind(outcome), FaultKind::Invalid);
-    let full = Bytes::from(vec![7; BODY_MAX - 4]);
-    let outcome = nodes[0].sessions.call(&nodes[1].name, "test/echo", full, WAIT).await;
-    assert_eq!(outcome.map(|answer| answer.len()), Ok(BODY_MAX), "the limit itself passes");
-    assert_eq!(kind(nodes[0].sessions.call(&name("nobody"), "x", Bytes::new(), short).await), FaultKind::NotFound);
-    // The snapshot names a life that the other side is not in.
-    let snapshot = told.borrow().clone();
+    assert_eq!(kind(call(&nodes[0], &nodes[1], "test/never", b"", short).await), RpcErrorKind::DeadlineExceeded);
+    let long = Bytes::from(vec![0; MAX_BODY_BYTES + 1]);
+    let result = nodes[0].sessions.call(&nodes[1].name, "test/echo", long, TIMEOUT).await;
+    assert_eq!(kind(result), RpcErrorKind::Invalid);
+    let full = Bytes::from(vec![7; MAX_BODY_BYTES - 4]);
+    let result = nodes[0].sessions.call(&nodes[1].name, "test/echo", full, TIMEOUT).await;
+    assert_eq!(result.map(|response| response.len()), Ok(MAX_BODY_BYTES), "a body at the limit must be accepted");
+    assert_eq!(kind(nodes[0].sessions.call(&name("unknown"), "x", Bytes::new(), short).await), RpcErrorKind::NotFound);
+    // Publish an incarnation that the peer is not running.
+    let snapshot = snapshot_tx.borrow().clone();
     let stale = record("fb", 9, snapshot.node(&name("fb")).unwrap().record.address);
-    told.send_replace(Arc::new(Snapshot { nodes: vec![snapshot.nodes[0].clone(), stale] }));
-    let outcome = ask(&nodes[0], &nodes[1], "test/echo", b"", Duration::from_millis(500)).await;
-    assert!(outcome.is_err(), "a question for another life is not answered: {outcome:?}");
+    snapshot_tx.send_replace(Arc::new(Snapshot { nodes: vec![snapshot.nodes[0].clone(), stale] }));
+    let result = call(&nodes[0], &nodes[1], "test/echo", b"", Duration::from_millis(500)).await;
+    assert!(result.is_err(), "a request for another incarnation must fail: {result:?}");
 }
 
 #[tokio::test]
-async fn a_restarted_control_or_sessions_actor_is_found_again() {
-    let (nodes, _told) = nodes(&[("ra", 1), ("rb", 1)]).await;
-    nodes.iter().for_each(|node| echo(&node.ops));
-    assert_eq!(ask_until(&nodes[0], &nodes[1], "test/echo").await, Bytes::from_static(b"ra: hi"));
+async fn calls_recover_after_actor_restart() {
+    let (nodes, _snapshot_tx) = start_nodes(&[("ra", 1), ("rb", 1)]).await;
+    nodes.iter().for_each(|node| serve_echo(&node.ops));
+    assert_eq!(call_with_retry(&nodes[0], &nodes[1], "test/echo").await, Bytes::from_static(b"ra: hi"));
     for path in ["control", "sessions"] {
-        assert!(nodes[1].book.inject_panic(path).await, "{path}");
-        let restarted = |node: &Node| node.book.snapshot().iter().any(|row| row.path == path && row.restarts > 0);
-        let asking = async {
+        assert!(nodes[1].registry.inject_panic(path).await, "{path}");
+        let restarted = |node: &TestNode| node.registry.snapshot().iter().any(|row| row.path == path && row.restarts > 0);
+        let attempts = async {
             while !restarted(&nodes[1]) {
-                // The panic strikes at the next message.
-                let _lost_or_answered = ask(&nodes[0], &nodes[1], "test/echo", b"hi", Duration::from_millis(200)).await;
+                // The injected panic fires on the next message.
+                let _result = call(&nodes[0], &nodes[1], "test/echo", b"hi", Duration::from_millis(200)).await;
             }
         };
-        tokio::time::timeout(WAIT, asking).await.expect("restarted");
-        assert_eq!(ask_until(&nodes[0], &nodes[1], "test/echo").await, Bytes::from_static(b"ra: hi"), "{path}");
+        tokio::time::timeout(TIMEOUT, attempts).await.expect("restarted");
+        assert_eq!(call_with_retry(&nodes[0], &nodes[1], "test/echo").await, Bytes::from_static(b"ra: hi"), "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_peer_that_is_gone_fails_questions_at_once_and_is_dialled_with_backoff() {
-    let (mut nodes, _told) = nodes(&[("ga", 1), ("gb", 1)]).await;
-    nodes.iter().for_each(|node| echo(&node.ops));
-    assert_eq!(ask_until(&nodes[0], &nodes[1], "test/echo").await, Bytes::from_static(b"ga: hi"));
+async fn calls_to_stopped_peer_fail_fast() {
+    let (mut nodes, _snapshot_tx) = start_nodes(&[("ga", 1), ("gb", 1)]).await;
+    nodes.iter().for_each(|node| serve_echo(&node.ops));
+    assert_eq!(call_with_retry(&nodes[0], &nodes[1], "test/echo").await, Bytes::from_static(b"ga: hi"));
     nodes[1].ops.serve("test/never", Arc::new(|_, _| Box::pin(std::future::pending())));
-    let gone = nodes.pop().unwrap();
-    let pending = nodes[0].sessions.call(&gone.name, "test/never", Bytes::new(), WAIT);
-    let root = gone.root.clone();
+    let stopped_node = nodes.pop().unwrap();
+    let pending = nodes[0].sessions.call(&stopped_node.name, "test/never", Bytes::new(), TIMEOUT);
+    let root = stopped_node.root.clone();
     let started = tokio::time::Instant::now();
     let stop = async {
         tokio::task::yield_now().await;
         root.stop_all().await.unwrap();
     };
-    let (outcome, ()) = tokio::join!(pending, stop);
-    assert!(outcome.is_err(), "{outcome:?}");
-    assert!(started.elapsed() < WAIT, "it did not wait for its deadline");
-    drop(gone);
+    let (result, ()) = tokio::join!(pending, stop);
+    assert!(result.is_err(), "{result:?}");
+    assert!(started.elapsed() < TIMEOUT, "call must fail before its deadline");
+    drop(stopped_node);
     let mut kinds = Vec::new();
     for _ in 0..3 {
-        kinds.push(nodes[0].sessions.call(&name("gb"), "test/echo", Bytes::new(), WAIT).await.expect_err("gone").kind);
+        kinds.push(nodes[0].sessions.call(&name("gb"), "test/echo", Bytes::new(), TIMEOUT).await.expect_err("gone").kind);
     }
-    assert!(kinds.iter().all(|kind| *kind == FaultKind::Unavailable), "{kinds:?}");
+    assert!(kinds.iter().all(|kind| *kind == RpcErrorKind::Unavailable), "{kinds:?}");
 }

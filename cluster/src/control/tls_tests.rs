@@ -1,4 +1,4 @@
-//! Sessions through the real TLS layer: whole nodes, one of them behind a pipe that can be frozen.
+//! Tests control sessions over TLS between full nodes behind proxies that can be frozen.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,45 +16,45 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::BODY_MAX;
+use super::MAX_BODY_BYTES;
 use crate::config::ClusterConfig;
-use crate::transport::link::timeouts::Timings;
+use crate::transport::link::timeouts::LinkTimeouts;
 use crate::mesh::Mesh;
 use crate::security::Alpn;
 use crate::security::ClusterKey;
-use crate::security::Tls;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::security::ClusterTls;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-const WAIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Forwards TCP and UDP of one port to another; TCP stands still while `frozen`.
-struct Pipe {
-    outer: SocketAddr,
+/// Forwards TCP and UDP. TCP forwarding pauses while `frozen` is set.
+struct Proxy {
+    address: SocketAddr,
     _tasks: JoinSet<()>,
 }
 
-async fn pipe(inner: SocketAddr, gate: watch::Receiver<bool>) -> Pipe {
+async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Proxy {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let outer = listener.local_addr().unwrap();
-    let datagrams = UdpSocket::bind(outer).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let datagrams = UdpSocket::bind(address).await.unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         let mut buffer = [0; 2000];
         while let Ok((length, _)) = datagrams.recv_from(&mut buffer).await {
-            datagrams.send_to(&buffer[..length], inner).await.unwrap();
+            datagrams.send_to(&buffer[..length], upstream).await.unwrap();
         }
     });
     tasks.spawn(async move {
-        let mut halves = JoinSet::new();
+        let mut copy_tasks = JoinSet::new();
         while let Ok((outside, _)) = listener.accept().await {
-            let Ok(inside) = TcpStream::connect(inner).await else { continue };
+            let Ok(inside) = TcpStream::connect(upstream).await else { continue };
             let ((from_outside, to_outside), (from_inside, to_inside)) = (outside.into_split(), inside.into_split());
-            halves.spawn(copy(from_outside, to_inside, gate.clone()));
-            halves.spawn(copy(from_inside, to_outside, gate.clone()));
+            copy_tasks.spawn(copy(from_outside, to_inside, frozen.clone()));
+            copy_tasks.spawn(copy(from_inside, to_outside, frozen.clone()));
         }
     });
-    Pipe { outer, _tasks: tasks }
+    Proxy { address, _tasks: tasks }
 }
 
 async fn copy(
@@ -74,23 +74,23 @@ async fn copy(
 async fn start(
     key: &ClusterKey,
     name: &str,
-    folder: &Path,
+    dir: &Path,
     bind: SocketAddr, advertise: SocketAddr,
-    other: Option<SocketAddr>,
+    seed: Option<SocketAddr>,
 ) -> Mesh {
     let advertise = Some(advertise);
     let mesh = Mesh::start(ClusterConfig {
         bind,
         advertise,
-        seeds: other.iter().map(SocketAddr::to_string).collect(),
-        data_dir: folder.join(name),
+        seeds: seed.iter().map(SocketAddr::to_string).collect(),
+        data_dir: dir.join(name),
         labels: BTreeMap::new(),
-        timings: Timings::default(),
-        ..ClusterConfig::program(name, key.clone()).unwrap()
+        timeouts: LinkTimeouts::default(),
+        ..ClusterConfig::application(name, key.clone()).unwrap()
     });
     let mesh = mesh.await.unwrap();
     mesh.serve_op("test/echo", Arc::new(|_, body| Box::pin(std::future::ready(Ok(body)))));
-    mesh.serve_op("test/huge", Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; BODY_MAX + 1].into())))));
+    mesh.serve_op("test/huge", Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))));
     mesh
 }
 
@@ -99,61 +99,61 @@ fn free_port() -> SocketAddr {
     listener.local_addr().unwrap()
 }
 
-struct Two {
+struct NodePair {
     a: Mesh,
     b: Mesh,
-    /// Either may dial the other: both stand behind a pipe, and both pipes freeze together.
-    pipes: [Pipe; 2],
+    /// Either node may dial, so each has a proxy and both freeze together.
+    proxies: [Proxy; 2],
     frozen: watch::Sender<bool>,
     key: ClusterKey,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Two {
+impl NodePair {
     async fn start() -> Self {
-        let (key, folder, frozen) = (ClusterKey::generate(), tempfile::tempdir().unwrap(), watch::Sender::new(false));
-        let (of_a, of_b) = (free_port(), free_port());
-        let pipes = [pipe(of_a, frozen.subscribe()).await, pipe(of_b, frozen.subscribe()).await];
-        let b = start(&key, "tb", folder.path(), of_b, pipes[1].outer, None).await;
-        let a = start(&key, "ta", folder.path(), of_a, pipes[0].outer, Some(pipes[1].outer)).await;
+        let (key, dir, frozen) = (ClusterKey::generate(), tempfile::tempdir().unwrap(), watch::Sender::new(false));
+        let (address_a, address_b) = (free_port(), free_port());
+        let proxies = [start_proxy(address_a, frozen.subscribe()).await, start_proxy(address_b, frozen.subscribe()).await];
+        let b = start(&key, "tb", dir.path(), address_b, proxies[1].address, None).await;
+        let a = start(&key, "ta", dir.path(), address_a, proxies[0].address, Some(proxies[1].address)).await;
         let mut watch = a.watch();
-        let known = watch.wait_for(|snapshot| snapshot.node(b.node()).is_some());
-        tokio::time::timeout(WAIT, known).await.expect("a sees b").unwrap();
-        let two = Self { a, b, pipes, frozen, key, _folder: folder };
-        tokio::time::timeout(WAIT, two.settled()).await.expect("one session");
-        two
+        let discovered = watch.wait_for(|snapshot| snapshot.node(b.node()).is_some());
+        tokio::time::timeout(TIMEOUT, discovered).await.expect("a sees b").unwrap();
+        let pair = Self { a, b, proxies, frozen, key, _dir: dir };
+        tokio::time::timeout(TIMEOUT, pair.wait_for_stable_session()).await.expect("one session");
+        pair
     }
 
-    /// Nodes that find each other may dial each other at once; then one of the two sessions goes, and its questions with it.
-    async fn settled(&self) {
-        let mut answered = 0;
-        while answered < 5 {
-            match self.echo("settled?", WAIT).await {
-                Ok(_) => answered += 1,
-                Err(fault) => {
-                    assert_eq!(fault.kind, FaultKind::Unavailable, "{fault}");
-                    answered = 0;
+    /// Waits out a simultaneous dial, after which one session closes and fails its requests.
+    async fn wait_for_stable_session(&self) {
+        let mut successes = 0;
+        while successes < 5 {
+            match self.echo("settled?", TIMEOUT).await {
+                Ok(_) => successes += 1,
+                Err(error) => {
+                    assert_eq!(error.kind, RpcErrorKind::Unavailable, "{error}");
+                    successes = 0;
                 }
             }
         }
     }
 
-    /// Runs a scenario to its end over one session. Under load the second of two sessions may come, and take the first one's
-    /// place, long after [`Self::settled`]: what was asked over that one is unavailable, and the scenario begins again.
-    async fn undisturbed(&self, scenario: impl AsyncFn() -> Result<(), Fault>) {
+    /// Reruns `scenario` if its session is lost. Under load, a duplicate session can replace the
+    /// first one long after [`Self::wait_for_stable_session`].
+    async fn retry_on_session_loss(&self, scenario: impl AsyncFn() -> Result<(), RpcError>) {
         for _ in 0..10 {
             match scenario().await {
                 Ok(()) => return,
-                Err(fault) => assert_eq!(fault.kind, FaultKind::Unavailable, "{fault}"),
+                Err(error) => assert_eq!(error.kind, RpcErrorKind::Unavailable, "{error}"),
             }
             self.frozen.send_replace(false);
-            tokio::time::timeout(WAIT, self.settled()).await.expect("one session");
+            tokio::time::timeout(TIMEOUT, self.wait_for_stable_session()).await.expect("one session");
         }
-        panic!("sessions break again and again");
+        panic!("session was lost on every attempt");
     }
 
-    async fn echo(&self, text: &'static str, limit: Duration) -> Result<Bytes, Fault> {
-        self.a.call(self.b.node(), "test/echo", Bytes::from_static(text.as_bytes()), limit).await
+    async fn echo(&self, text: &'static str, timeout: Duration) -> Result<Bytes, RpcError> {
+        self.a.call(self.b.node(), "test/echo", Bytes::from_static(text.as_bytes()), timeout).await
     }
 
     async fn stop(self) {
@@ -165,56 +165,56 @@ impl Two {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_peer_is_a_typed_fault_at_our_own_deadline_and_the_session_goes_on_after_it() {
-    let two = Two::start().await;
+async fn call_to_frozen_peer_times_out_and_session_recovers() {
+    let pair = NodePair::start().await;
     let scenario = async || {
-        assert_eq!(two.echo("one", WAIT).await?, "one");
-        two.frozen.send_replace(true);
-        let begin = Instant::now();
-        let fault = two.echo("two", Duration::from_millis(700)).await.expect_err("nobody answers");
-        let took = begin.elapsed();
-        if fault.kind != FaultKind::DeadlineExceeded {
-            return Err(fault);
+        assert_eq!(pair.echo("one", TIMEOUT).await?, "one");
+        pair.frozen.send_replace(true);
+        let started = Instant::now();
+        let error = pair.echo("two", Duration::from_millis(700)).await.expect_err("peer is frozen");
+        let elapsed = started.elapsed();
+        if error.kind != RpcErrorKind::DeadlineExceeded {
+            return Err(error);
         }
-        assert!(took >= Duration::from_millis(700) && took < Duration::from_secs(20), "{took:?}");
-        two.frozen.send_replace(false);
-        assert_eq!(two.echo("three", WAIT).await?, "three");
+        assert!(elapsed >= Duration::from_millis(700) && elapsed < Duration::from_secs(20), "{elapsed:?}");
+        pair.frozen.send_replace(false);
+        assert_eq!(pair.echo("three", TIMEOUT).await?, "three");
         Ok(())
     };
-    two.undisturbed(scenario).await;
-    two.stop().await;
+    pair.retry_on_session_loss(scenario).await;
+    pair.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_over_the_limit_is_a_typed_fault_and_the_session_survives() {
-    let two = Two::start().await;
-    let refusal = async |asked: &str, body: Bytes, kind| match two.a.call(two.b.node(), asked, body, WAIT).await {
-        Err(fault) if fault.kind == FaultKind::Unavailable => Err(fault),
+async fn oversized_body_is_rejected_and_session_survives() {
+    let pair = NodePair::start().await;
+    let assert_rejected = async |op: &str, body: Bytes, kind| match pair.a.call(pair.b.node(), op, body, TIMEOUT).await {
+        Err(error) if error.kind == RpcErrorKind::Unavailable => Err(error),
         other => {
-            assert_eq!(other.map_err(|fault| fault.kind), Err(kind), "{asked}");
+            assert_eq!(other.map_err(|error| error.kind), Err(kind), "{op}");
             Ok(())
         }
     };
     let scenario = async || {
-        assert_eq!(two.echo("one", WAIT).await?, "one");
-        refusal("test/echo", vec![0; BODY_MAX + 1].into(), FaultKind::Invalid).await?;
-        refusal("test/huge", Bytes::new(), FaultKind::Internal).await?;
-        let full = two.a.call(two.b.node(), "test/echo", vec![7; BODY_MAX].into(), WAIT).await?;
-        assert_eq!(full.len(), BODY_MAX, "the limit itself passes");
-        assert_eq!(two.echo("two", WAIT).await?, "two");
+        assert_eq!(pair.echo("one", TIMEOUT).await?, "one");
+        assert_rejected("test/echo", vec![0; MAX_BODY_BYTES + 1].into(), RpcErrorKind::Invalid).await?;
+        assert_rejected("test/huge", Bytes::new(), RpcErrorKind::Internal).await?;
+        let full = pair.a.call(pair.b.node(), "test/echo", vec![7; MAX_BODY_BYTES].into(), TIMEOUT).await?;
+        assert_eq!(full.len(), MAX_BODY_BYTES, "a body at the limit must be accepted");
+        assert_eq!(pair.echo("two", TIMEOUT).await?, "two");
 
-        // A holder of the key announces a frame that no session takes: that connection ends, no other does.
-        let tls = Tls::new(&two.key, &"tc".parse().unwrap()).unwrap();
-        let dialled = tls.connect(two.pipes[1].outer, Some(two.b.node()), Alpn::Session, WAIT).await;
-        let mut rogue = dialled.unwrap();
+        // An oversized frame from an authenticated peer closes only that peer's connection.
+        let tls = ClusterTls::new(&pair.key, &"tc".parse().unwrap()).unwrap();
+        let dialed = tls.connect(pair.proxies[1].address, Some(pair.b.node()), Alpn::Session, TIMEOUT).await;
+        let mut rogue = dialed.unwrap();
         rogue.write_all(&u64::MAX.to_be_bytes()).await.unwrap();
         rogue.write_all(&[0; 1024]).await.unwrap();
         let mut rest = Vec::new();
-        // An end or a reset; what counts is that it does not stay open.
-        let _how = tokio::time::timeout(WAIT, rogue.read_to_end(&mut rest)).await.expect("it is closed");
-        assert_eq!(two.echo("three", WAIT).await?, "three");
+        // Both EOF and a reset are acceptable.
+        let _result = tokio::time::timeout(TIMEOUT, rogue.read_to_end(&mut rest)).await.expect("connection should close");
+        assert_eq!(pair.echo("three", TIMEOUT).await?, "three");
         Ok(())
     };
-    two.undisturbed(scenario).await;
-    two.stop().await;
+    pair.retry_on_session_loss(scenario).await;
+    pair.stop().await;
 }

@@ -1,6 +1,4 @@
-//! The byte stream under a session, handed to ractor_cluster.
-//!
-//! Called by the Sessions actor. Bounds: one read buffer of [`READ_BUFFER`] for each session.
+//! Adapts a byte stream to the `ractor_cluster` transport interface.
 
 use ractor_cluster::BoxRead;
 use ractor_cluster::BoxWrite;
@@ -9,27 +7,26 @@ use tokio::io::AsyncRead;
 use tokio::io::AsyncWrite;
 use tokio::io::BufReader;
 
-/// ractor_cluster reads each message in two calls; the buffer makes most of them cheap.
-const READ_BUFFER: usize = 64 << 10;
+/// `ractor_cluster` issues two reads per message, so reads are buffered.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
-/// Anything that reads and writes: a TLS stream, or a pipe in tests.
+/// A bidirectional byte stream, such as a TLS connection.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Duplex for T {}
 
-/// A connected stream that a session may use.
+/// The connection underlying a session.
 pub type SessionStream = Box<dyn Duplex>;
 
-/// What ractor_cluster is given.
-pub(super) struct Transport {
+pub(super) struct SessionTransport {
     pub(super) stream: SessionStream,
     pub(super) peer: String,
 }
 
-impl ClusterBidiStream for Transport {
+impl ClusterBidiStream for SessionTransport {
     fn split(self: Box<Self>) -> (BoxRead, BoxWrite) {
         let (read, write) = tokio::io::split(self.stream);
-        (Box::new(BufReader::with_capacity(READ_BUFFER, read)), Box::new(write))
+        (Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, read)), Box::new(write))
     }
 
     fn peer_label(&self) -> Option<String> {

@@ -1,9 +1,8 @@
-//! The Directory actor: keeps the records of all members current and publishes the snapshot.
+//! The directory actor: drives the discovery state machine and publishes snapshots.
 //!
-//! Owns: the engine, one task for each question under way, one clock. Parent: the node's root. Children: none. Bound: one
-//! message for each change of the member list or rumour, both of which gossip paces; questions as in [`asks`].
-//! If it dies: readers keep the last snapshot; the new one pulls all records again. This node's own record is
-//! not lost, it lies in the arguments.
+//! Gossip paces membership messages, and the `rpc` module limits concurrent requests. After a
+//! restart the actor pulls all remote records again. The local record and the last snapshot survive
+//! in [`DirectoryHandle`].
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -17,24 +16,24 @@ use starling_ids::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::COALESCE;
-use super::COALESCE_FROM;
+use super::COALESCE_INTERVAL;
+use super::COALESCE_THRESHOLD;
 use super::DirectoryEffect;
-use super::DirectoryEngine;
+use super::DirectoryStateMachine;
 use super::NodeRecord;
-use super::OwnRecord;
-use super::PULLS_MAX;
+use super::LocalRecord;
+use super::MAX_CONCURRENT_PULLS;
 use super::PublishError;
 use super::Snapshot;
 use super::rpc;
-use super::tombstones::DownBook;
-use super::protocol::Ask;
-use super::protocol::Told;
-use crate::control::Caller;
-use crate::control::Ops;
+use super::tombstones::Tombstones;
+use super::protocol::DirectoryRequest;
+use super::protocol::DirectoryResponse;
+use crate::control::ControlCaller;
+use crate::control::OpRegistry;
 use crate::membership::MembershipHandle;
 use crate::membership::MembershipView;
-use crate::membership::Rumour;
+use crate::membership::RecordBroadcast;
 use crate::supervision::ChildSpec;
 use crate::supervision::Handle;
 use crate::supervision::Restart;
@@ -42,236 +41,234 @@ use crate::supervision::TaskOwner;
 use crate::supervision::child;
 use crate::membership::MembershipListener;
 
-/// The operation through which directories talk to one another.
+/// Name of the RPC operation between directories.
 pub const OP_DIRECTORY: &str = "directory/ask";
 
-/// What the Directory actor needs, for every start.
+/// Arguments of the directory actor, reused on every restart.
 #[derive(Clone)]
 pub struct DirectoryArgs {
-    /// Gossip's member list.
+    /// Current gossip membership.
     pub view: watch::Receiver<Arc<MembershipView>>,
-    /// Spreads new versions.
+    /// Broadcasts new record versions.
     pub membership: MembershipHandle,
-    /// Asks other nodes.
-    pub caller: Caller,
-    /// Where [`OP_DIRECTORY`] is served.
-    pub ops: Ops,
+    /// Sends RPCs to other nodes.
+    pub caller: ControlCaller,
+    /// Registry in which [`OP_DIRECTORY`] is served.
+    pub ops: OpRegistry,
 }
 
-/// Talks to the Directory actor, and holds what outlives it.
+/// Handle to the directory actor. Owns the state that survives actor restarts.
 #[derive(Clone)]
 pub struct DirectoryHandle {
     handle: Handle<DirectoryMsg>,
-    own: OwnRecord,
+    local_record: LocalRecord,
     snapshots: Arc<watch::Sender<Arc<Snapshot>>>,
-    down: Arc<DownBook>,
+    tombstones: Arc<Tombstones>,
 }
 
 impl std::fmt::Debug for DirectoryHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "DirectoryHandle({})", self.own.get().node)
+        write!(f, "DirectoryHandle({})", self.local_record.get().node)
     }
 }
 
 impl MembershipListener for DirectoryHandle {
     fn on_members_changed(&self) {
-        self.tell(DirectoryMsg::MembersChanged);
+        self.notify(DirectoryMsg::MembersChanged);
     }
 
-    fn on_record_broadcast(&self, broadcast: Rumour) {
-        self.tell(DirectoryMsg::Heard(broadcast));
+    fn on_record_broadcast(&self, broadcast: RecordBroadcast) {
+        self.notify(DirectoryMsg::RecordBroadcast(broadcast));
     }
 }
 
 impl DirectoryHandle {
-    /// For a node whose first record is `own`.
+    /// Creates a handle with the node's initial record.
     #[must_use]
-    pub fn new(own: NodeRecord) -> Self {
-        let own = OwnRecord::new(own);
-        let first = super::DirectoryCore::new(own.get()).snapshot();
-        let snapshots = Arc::new(watch::Sender::new(Arc::new(first)));
-        Self { handle: Handle::new(), own, snapshots, down: Arc::default() }
+    pub fn new(local_record: NodeRecord) -> Self {
+        let local_record = LocalRecord::new(local_record);
+        let initial = super::RecordStore::new(local_record.get()).snapshot();
+        let snapshots = Arc::new(watch::Sender::new(Arc::new(initial)));
+        Self { handle: Handle::new(), local_record, snapshots, tombstones: Arc::default() }
     }
 
-    /// Changes this node's record, raises its version and tells the cluster.
+    /// Updates the local record, increments its version and broadcasts the change.
     pub fn publish(&self, change: impl FnOnce(&mut NodeRecord)) -> Result<(), PublishError> {
-        self.own.update(change).inspect_err(|error| tracing::warn!(%error, "the record was not changed"))?;
-        self.tell(DirectoryMsg::OwnChanged);
+        self.local_record.update(change).inspect_err(|error| tracing::warn!(%error, "local record update rejected"))?;
+        self.notify(DirectoryMsg::LocalRecordChanged);
         Ok(())
     }
 
-    /// This node's own record.
+    /// Returns this node's record.
     #[must_use]
-    pub fn own(&self) -> Arc<NodeRecord> {
-        self.own.get()
+    pub fn local_record(&self) -> Arc<NodeRecord> {
+        self.local_record.get()
     }
 
-    /// Every member as of now.
+    /// Returns the latest snapshot of all members.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.snapshots.borrow().clone()
     }
 
-    /// Follows the snapshots. A reader that falls behind sees the latest one; what it missed it finds by comparing that with
-    /// the one it saw before. Small clusters publish every change at once, large ones at most every 25 ms.
+    /// Subscribes to snapshots. Slow readers skip to the latest one. Small clusters publish every
+    /// change immediately, large ones at most every 25 ms.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.snapshots.subscribe()
     }
 
-    /// How long ago a node that is no member was declared down or left, if that was not long ago.
+    /// Returns the time since `node` left or was declared down, while its tombstone lasts.
     #[must_use]
     pub fn down_for(&self, node: &NodeId) -> Option<Duration> {
-        self.down.since(node, std::time::Instant::now())
+        self.tombstones.age(node, std::time::Instant::now())
     }
 
-    /// What the link layer found out about one life of a node.
+    /// Reports whether the link layer can reach this incarnation of `node`.
     pub fn set_reachable(&self, node: NodeId, incarnation: Incarnation, reachable: bool) {
-        self.tell(DirectoryMsg::Reachable(node, incarnation, reachable));
+        self.notify(DirectoryMsg::Reachable(node, incarnation, reachable));
     }
 
-    /// A directory that is being restarted reads everything anew when it starts.
-    fn tell(&self, message: DirectoryMsg) {
+    /// Best effort: a restarting actor reloads the local record and the membership.
+    fn notify(&self, message: DirectoryMsg) {
         if let Err(error) = self.handle.cast(message) {
-            tracing::debug!(%error, "news for a directory that does not run");
+            tracing::debug!(%error, "directory actor is not running; dropping message");
         }
     }
 }
 
-/// How to start the actor behind `handle`.
+/// Registers the RPC handler and returns the supervisor spec of the directory actor.
 #[must_use]
 pub fn directory_child(handle: &DirectoryHandle, args: DirectoryArgs) -> ChildSpec {
-    let (asked, served) = (handle.handle.clone(), Arc::new(AtomicUsize::new(0)));
+    let (actor, inflight) = (handle.handle.clone(), Arc::new(AtomicUsize::new(0)));
     args.ops.serve(
         OP_DIRECTORY,
-        Arc::new(move |from, body| Box::pin(rpc::answer(asked.clone(), served.clone(), from, body))),
+        Arc::new(move |from, body| Box::pin(rpc::handle_request(actor.clone(), inflight.clone(), from, body))),
     );
     let directory = handle.clone();
     child("directory", "directory", Restart::Permanent, &handle.handle, move || {
-        (Directory, (directory.clone(), args.clone()))
+        (DirectoryActor, (directory.clone(), args.clone()))
     })
 }
 
-/// What the actor is told.
 pub(crate) enum DirectoryMsg {
-    OwnChanged,
+    LocalRecordChanged,
     MembersChanged,
-    Heard(Rumour),
+    RecordBroadcast(RecordBroadcast),
     Reachable(NodeId, Incarnation, bool),
-    /// Another node asks.
-    Asked(NodeId, Ask, tokio::sync::oneshot::Sender<Told>),
-    /// A question of this node has its answer, or will have none.
-    Told(u64, Option<Told>),
+    /// Incoming request from a peer.
+    Request(NodeId, DirectoryRequest, tokio::sync::oneshot::Sender<DirectoryResponse>),
+    /// Result of an outgoing request; `None` if it failed.
+    Response(u64, Option<DirectoryResponse>),
     Tick,
 }
 
 impl ractor::Message for DirectoryMsg {}
 
-struct Directory;
+struct DirectoryActor;
 
-struct State {
-    engine: DirectoryEngine,
+struct DirectoryState {
+    machine: DirectoryStateMachine,
     directory: DirectoryHandle,
     args: DirectoryArgs,
-    epoch: Instant,
-    due: watch::Sender<Instant>,
-    /// A large cluster's member list is read at most as often as its snapshot is published.
-    members_read: Option<Instant>,
+    started_at: Instant,
+    deadline: watch::Sender<Instant>,
+    /// Throttles membership reads to the snapshot rate in large clusters.
+    members_refreshed_at: Option<Instant>,
     members_stale: bool,
     tasks: TaskOwner,
 }
 
-impl Actor for Directory {
+impl Actor for DirectoryActor {
     type Msg = DirectoryMsg;
-    type State = State;
+    type State = DirectoryState;
     type Arguments = (DirectoryHandle, DirectoryArgs);
 
     async fn pre_start(
         &self,
         myself: ActorRef<DirectoryMsg>,
         (directory, args): Self::Arguments,
-    ) -> Result<State, ActorProcessingErr> {
-        let engine = DirectoryEngine::new(directory.own.get(), rand::random(), Duration::ZERO);
-        let tasks = TaskOwner::new(4 * PULLS_MAX, &myself);
-        let epoch = Instant::now();
-        let due = watch::Sender::new(epoch);
-        if !tasks.tasks().spawn(rpc::clock(myself.clone(), due.subscribe())) {
-            return Err("the directory has no clock".into());
+    ) -> Result<DirectoryState, ActorProcessingErr> {
+        let machine = DirectoryStateMachine::new(directory.local_record.get(), rand::random(), Duration::ZERO);
+        let tasks = TaskOwner::new(4 * MAX_CONCURRENT_PULLS, &myself);
+        let started_at = Instant::now();
+        let deadline = watch::Sender::new(started_at);
+        if !tasks.spawner().spawn(rpc::run_timer(myself.clone(), deadline.subscribe())) {
+            return Err("failed to spawn the directory timer".into());
         }
         myself.cast(DirectoryMsg::MembersChanged)?;
-        Ok(State { engine, directory, args, epoch, due, members_read: None, members_stale: true, tasks })
+        Ok(DirectoryState { machine, directory, args, started_at, deadline, members_refreshed_at: None, members_stale: true, tasks })
     }
 
     async fn handle(
         &self,
         myself: ActorRef<DirectoryMsg>,
         message: DirectoryMsg,
-        state: &mut State,
+        state: &mut DirectoryState,
     ) -> Result<(), ActorProcessingErr> {
-        let now = state.epoch.elapsed();
-        // News sent while this actor was being restarted went nowhere; the shared record and the watch hold all of it.
-        if state.directory.own.get().version != state.engine.core().own().version {
-            let (own, delta) = state.directory.own.news();
-            state.engine.set_own(own, delta, now);
+        let now = state.started_at.elapsed();
+        // Check on every message, because notifications sent during a restart are lost.
+        if state.directory.local_record.get().version != state.machine.store().local_record().version {
+            let (local_record, delta) = state.directory.local_record.get_with_delta();
+            state.machine.set_local_record(local_record, delta, now);
         }
         match message {
-            // Looked at before each message.
-            DirectoryMsg::OwnChanged => {}
+            // Handled above.
+            DirectoryMsg::LocalRecordChanged => {}
             DirectoryMsg::MembersChanged => state.members_stale = true,
-            DirectoryMsg::Heard(rumour) => state.engine.hear(&rumour, now),
+            DirectoryMsg::RecordBroadcast(broadcast) => state.machine.on_broadcast(&broadcast, now),
             DirectoryMsg::Reachable(node, incarnation, reachable) => {
-                state.engine.set_reachable(&node, incarnation, reachable, now);
+                state.machine.set_reachable(&node, incarnation, reachable, now);
             }
-            DirectoryMsg::Asked(from, ask, reply) => {
-                // The asker may have given up; nothing depends on it.
-                let _gone = reply.send(state.engine.answer(&from, &ask, now)).is_err();
+            DirectoryMsg::Request(from, request, reply) => {
+                let _closed = reply.send(state.machine.handle_request(&from, &request, now)).is_err();
             }
-            DirectoryMsg::Told(ticket, told) => state.engine.told(ticket, told, now),
-            DirectoryMsg::Tick => state.engine.tick(now),
+            DirectoryMsg::Response(request_id, response) => state.machine.on_response(request_id, response, now),
+            DirectoryMsg::Tick => state.machine.tick(now),
         }
-        state.read_members(now);
-        state.perform(&myself);
+        state.refresh_members(now);
+        state.apply_effects(&myself);
         Ok(())
     }
 }
 
-impl State {
-    fn read_members(&mut self, now: Duration) {
-        let early = self.members_read.is_some_and(|at| at.elapsed() < COALESCE);
-        if !self.members_stale || (early && self.engine.core().others() >= COALESCE_FROM) {
+impl DirectoryState {
+    fn refresh_members(&mut self, now: Duration) {
+        let throttled = self.members_refreshed_at.is_some_and(|refreshed_at| refreshed_at.elapsed() < COALESCE_INTERVAL);
+        if !self.members_stale || (throttled && self.machine.store().num_peers() >= COALESCE_THRESHOLD) {
             return;
         }
         self.members_stale = false;
-        self.members_read = Some(Instant::now());
+        self.members_refreshed_at = Some(Instant::now());
         let view = self.args.view.borrow_and_update().clone();
-        self.engine.set_members(&view.members, now);
+        self.machine.set_members(&view.members, now);
     }
 
-    fn perform(&mut self, myself: &ActorRef<DirectoryMsg>) {
-        for effect in self.engine.take_effects() {
+    fn apply_effects(&mut self, myself: &ActorRef<DirectoryMsg>) {
+        for effect in self.machine.take_effects() {
             match effect {
-                DirectoryEffect::Ask { ticket, to, ask } => {
-                    let asking = rpc::ask(self.args.caller.clone(), ticket, to, ask, myself.clone());
-                    if !self.tasks.tasks().spawn(asking) && myself.cast(DirectoryMsg::Told(ticket, None)).is_err() {
-                        tracing::debug!("the directory ends");
+                DirectoryEffect::SendRequest { request_id, to, request } => {
+                    let call = rpc::send_request(self.args.caller.clone(), request_id, to, request, myself.clone());
+                    if !self.tasks.spawner().spawn(call) && myself.cast(DirectoryMsg::Response(request_id, None)).is_err() {
+                        tracing::debug!("directory actor is stopping");
                     }
                 }
                 DirectoryEffect::Publish(snapshot) => drop(self.directory.snapshots.send_replace(snapshot)),
                 DirectoryEffect::Announce(version, delta) => {
                     if let Err(error) = self.args.membership.announce_version(version, delta) {
-                        tracing::debug!(%error, "a new version is not spread; the others find it by comparing");
+                        tracing::debug!(%error, "failed to broadcast record version; relying on anti-entropy");
                     }
                 }
                 DirectoryEffect::Down(node, incarnation) => {
-                    self.directory.down.note(node, incarnation, std::time::Instant::now());
+                    self.directory.tombstones.insert(node, incarnation, std::time::Instant::now());
                 }
             }
         }
-        let next = self.epoch + self.engine.next_tick();
-        let next = match self.members_read {
-            Some(at) if self.members_stale => next.min(at + COALESCE),
+        let next = self.started_at + self.machine.next_tick();
+        let next = match self.members_refreshed_at {
+            Some(refreshed_at) if self.members_stale => next.min(refreshed_at + COALESCE_INTERVAL),
             _ => next,
         };
-        self.due.send_if_modified(|due| std::mem::replace(due, next) != next);
+        self.deadline.send_if_modified(|deadline| std::mem::replace(deadline, next) != next);
     }
 }

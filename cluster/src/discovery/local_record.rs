@@ -1,9 +1,6 @@
-//! This node's own record: the only one it writes.
-//!
-//! Called by whoever publishes, from any thread. Bounds: [`RECORD_MAX`]; labels of [`LABEL_MAX`] bytes. Outlives the
-//! Directory actor, so a restart of the actor loses nothing.
+//! Validates and versions updates to the local node's record.
 
-use crate::limits::LABEL_MAX;
+use crate::limits::MAX_LABEL_BYTES;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -13,41 +10,41 @@ use std::sync::PoisonError;
 use starling_ids::EndpointName;
 use thiserror::Error;
 
-use super::IllegalStep;
+use super::InvalidTransition;
 use super::Instance;
 use super::NodeRecord;
 use crate::record::delta::RecentChanges;
 use crate::record::RecordDelta;
-use super::patch::RECORD_MAX;
+use super::patch::MAX_RECORD_BYTES;
 use crate::record::delta::encoded_len;
 use crate::record::endpoint_hash;
 
 
-/// Why a change of this node's record was refused. Nothing was changed.
+/// A rejected update of the local record. The record is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PublishError {
-    /// The record would be too long to be told.
-    #[error("this node's record would take {len} bytes; at most {RECORD_MAX} can be told to others")]
+    /// The encoded record would exceed [`MAX_RECORD_BYTES`].
+    #[error("node record of {len} bytes exceeds the limit of {MAX_RECORD_BYTES}")]
     TooLarge {
-        /// Its encoded length in bytes.
+        /// Encoded size in bytes.
         len: usize,
     },
-    /// A step that no life has.
-    #[error("{endpoint}: {step}")]
-    IllegalStep {
-        /// Whose.
+    /// An instance attempted an invalid lifecycle transition.
+    #[error("{endpoint}: {transition}")]
+    InvalidTransition {
+        /// Endpoint of the instance.
         endpoint: EndpointName,
-        /// Which.
-        step: IllegalStep,
+        /// The rejected transition.
+        transition: InvalidTransition,
     },
-    /// A key or value over [`LABEL_MAX`], or an empty key.
-    #[error("the label {0:?} has an empty key, or a key or value over {LABEL_MAX} bytes")]
-    Label(String),
+    /// A label key is empty, or a key or value exceeds [`MAX_LABEL_BYTES`].
+    #[error("the label {0:?} has an empty key, or a key or value over {MAX_LABEL_BYTES} bytes")]
+    InvalidLabel(String),
 }
 
-/// The current record. Clones share it.
+/// Shared, thread-safe handle to this node's record.
 #[derive(Debug, Clone)]
-pub struct OwnRecord {
+pub struct LocalRecord {
     shared: Arc<Mutex<Shared>>,
 }
 
@@ -57,8 +54,8 @@ struct Shared {
     recent: RecentChanges,
 }
 
-impl OwnRecord {
-    /// Starts with this one; its version is at least 1 from now on.
+impl LocalRecord {
+    /// Wraps the initial record, raising its version to at least 1.
     #[must_use]
     pub fn new(mut record: NodeRecord) -> Self {
         record.version = record.version.max(1);
@@ -66,21 +63,21 @@ impl OwnRecord {
         Self { shared: Arc::new(Mutex::new(shared)) }
     }
 
-    /// The record as it is now.
+    /// Returns the current record.
     #[must_use]
     pub fn get(&self) -> Arc<NodeRecord> {
         self.lock().record.clone()
     }
 
-    /// The record, and how it differs from its last versions where that is little.
+    /// Returns the current record and, if the recent changes are small enough, their delta.
     #[must_use]
-    pub fn news(&self) -> (Arc<NodeRecord>, Option<RecordDelta>) {
+    pub fn get_with_delta(&self) -> (Arc<NodeRecord>, Option<RecordDelta>) {
         let shared = self.lock();
         (shared.record.clone(), shared.recent.delta())
     }
 
-    /// Changes it and raises its version. Who and in which life cannot be changed; instances are kept sorted, one for each
-    /// endpoint; an instance takes only steps that a life has.
+    /// Applies `change` and increments the version. Changes to the node ID and incarnation are
+    /// ignored. Instances are sorted and deduplicated by endpoint.
     pub fn update(&self, change: impl FnOnce(&mut NodeRecord)) -> Result<Arc<NodeRecord>, PublishError> {
         let mut shared = self.lock();
         let before = shared.record.clone();
@@ -90,16 +87,16 @@ impl OwnRecord {
         record.incarnation = before.incarnation;
         record.version = before.version + 1;
         record.partial = false;
-        record.withdrawn = before.withdrawn.clone();
+        record.removals = before.removals.clone();
         record.roles.sort_unstable();
-        record.instances.sort_by(|one, two| one.endpoint.cmp(&two.endpoint));
+        record.instances.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
         record.instances.dedup_by(|later, first| later.endpoint == first.endpoint);
-        settle(&before, &mut record)?;
+        validate_and_track_changes(&before, &mut record)?;
         let len = encoded_len(&record);
-        if len > RECORD_MAX {
+        if len > MAX_RECORD_BYTES {
             return Err(PublishError::TooLarge { len });
         }
-        shared.recent.note(&before, &record);
+        shared.recent.record(&before, &record);
         shared.record = Arc::new(record);
         Ok(shared.record.clone())
     }
@@ -109,33 +106,34 @@ impl OwnRecord {
     }
 }
 
-/// Checks each instance against what it was, and notes in which version it changed.
-fn settle(before: &NodeRecord, record: &mut NodeRecord) -> Result<(), PublishError> {
+/// Validates labels and lifecycle transitions, and records the version at which each instance was
+/// changed or removed.
+fn validate_and_track_changes(before: &NodeRecord, record: &mut NodeRecord) -> Result<(), PublishError> {
     check_labels(&record.labels)?;
     for instance in &mut record.instances {
         check_labels(&instance.labels)?;
-        let known = before.instance(&instance.endpoint);
-        if let Some(known) = known {
-            let mut lifecycle = known.lifecycle;
+        let previous = before.instance(&instance.endpoint);
+        if let Some(previous) = previous {
+            let mut lifecycle = previous.lifecycle;
             lifecycle
-                .advance(instance.lifecycle)
-                .map_err(|step| PublishError::IllegalStep { endpoint: instance.endpoint.clone(), step })?;
-            instance.changed = known.changed;
+                .transition_to(instance.lifecycle)
+                .map_err(|transition| PublishError::InvalidTransition { endpoint: instance.endpoint.clone(), transition })?;
+            instance.modified_version = previous.modified_version;
         }
-        if known != Some(&*instance) {
-            instance.changed = record.version;
+        if previous != Some(&*instance) {
+            instance.modified_version = record.version;
         }
     }
-    let gone = |known: &&Instance| record.instance(&known.endpoint).is_none();
-    let gone: Vec<u64> = before.instances.iter().filter(gone).map(|known| endpoint_hash(&known.endpoint)).collect();
-    gone.into_iter().for_each(|endpoint| record.withdrawn.add(endpoint, record.version));
+    let is_removed = |previous: &&Instance| record.instance(&previous.endpoint).is_none();
+    let removed: Vec<u64> = before.instances.iter().filter(is_removed).map(|previous| endpoint_hash(&previous.endpoint)).collect();
+    removed.into_iter().for_each(|endpoint| record.removals.add(endpoint, record.version));
     Ok(())
 }
 
 fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), PublishError> {
-    let bad = |(key, value): &(&String, &String)| key.is_empty() || key.len() > LABEL_MAX || value.len() > LABEL_MAX;
-    match labels.iter().find(bad) {
-        Some((key, _)) => Err(PublishError::Label(key.chars().take(80).collect())),
+    let is_invalid = |(key, value): &(&String, &String)| key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES;
+    match labels.iter().find(is_invalid) {
+        Some((key, _)) => Err(PublishError::InvalidLabel(key.chars().take(80).collect())),
         None => Ok(()),
     }
 }

@@ -1,7 +1,6 @@
-//! News of one record as it travels: all of it, its vital part, or what changed since a version.
+//! Wire format of record updates: a full record, a summary, or the changes since a version.
 //!
-//! Called by the directory's core on both sides. Pure. A patch of any holder, not only of the node itself, can be applied.
-//! Bounds: [`RECORD_MAX`] encoded bytes for the record that results.
+//! Any node with a replica of a record can produce patches for it.
 
 use crate::record::delta::encoded_len;
 use std::collections::BTreeMap;
@@ -19,143 +18,145 @@ use super::Instance;
 use super::InstanceKind;
 use super::Lifecycle;
 use super::NodeRecord;
-use crate::record::Withdrawn;
+use crate::record::RemovalLog;
 use crate::record::endpoint_hash;
 use crate::record::BlobDigest;
 
-/// Longest encoded record in bytes; one patch always fits one session message.
-pub const RECORD_MAX: usize = 192 * 1024;
+/// Maximum encoded record size, chosen so that a patch always fits in one session message.
+pub const MAX_RECORD_BYTES: usize = 192 * 1024;
 
-/// News of one record.
+/// An update to one node's record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Patch {
-    /// Whose.
+pub struct RecordPatch {
+    /// Owner of the record.
     pub node: NodeId,
-    /// In which life.
+    /// Incarnation of the owner.
     pub incarnation: Incarnation,
-    /// The version it leads to.
+    /// Version of the resulting record.
     pub version: u64,
-    /// The oldest version it can be applied to; 0: it stands alone.
-    pub since: u64,
-    /// Instances of the record it leads to.
-    pub count: u32,
+    /// Oldest version the patch applies to, or 0 if the patch is self-contained.
+    pub base_version: u64,
+    /// Number of instances in the resulting record.
+    pub num_instances: u32,
     pub(super) address: SocketAddr,
     http: Option<SocketAddr>,
     roles: Vec<String>,
     software: String,
-    parts: Vec<Part>,
-    /// What makes it whole; without it, it is the vital part.
-    rest: Option<Rest>,
+    summaries: Vec<InstanceSummary>,
+    /// `None` in a summary patch.
+    record_details: Option<RecordDetails>,
 }
 
-/// The vital part of an instance.
+/// The last field is the version at which the instance last changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Part(EndpointName, InstanceKind, Lifecycle, Option<ModelId>, u64);
+struct InstanceSummary(EndpointName, InstanceKind, Lifecycle, Option<ModelId>, u64);
 
-/// What follows after the vital part: the node's labels, its withdrawals, the details of each instance in order.
+/// Fields omitted from a summary. `instance_details` is parallel to the patch's `summaries`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Rest {
+struct RecordDetails {
     labels: BTreeMap<String, String>,
-    withdrawn: Withdrawn,
-    details: Vec<Detail>,
+    withdrawn: RemovalLog,
+    instance_details: Vec<InstanceDetails>,
 }
 
+/// Labels, card, bundle, capacity and KV layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Detail(BTreeMap<String, String>, Option<BlobDigest>, Option<BlobDigest>, Option<u32>, Option<u64>);
+struct InstanceDetails(BTreeMap<String, String>, Option<BlobDigest>, Option<BlobDigest>, Option<u32>, Option<u64>);
 
-/// Why a patch leads nowhere.
+/// Failure to apply a patch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PatchError {
-    /// It builds on a version that is not held here.
-    #[error("it builds on a version that is not held here")]
-    Gap,
-    /// Its parts do not fit together, or the record would be over [`RECORD_MAX`].
-    #[error("not a record")]
+    /// The local replica does not match the patch's base version.
+    #[error("base version of the patch is missing")]
+    VersionGap,
+    /// The patch is inconsistent, or the result exceeds [`MAX_RECORD_BYTES`].
+    #[error("malformed record patch")]
     Malformed,
 }
 
-impl Patch {
-    /// What turns `since` into this record; all of it where that cannot be told or nothing is held.
+impl RecordPatch {
+    /// Builds a patch with all changes since `base_version`. Includes the entire record if
+    /// `base_version` is 0 or no diff can be computed.
     #[must_use]
-    pub fn whole(record: &NodeRecord, since: u64) -> Self {
-        let known = since > 0 && since >= record.withdrawn.forgotten && since <= record.version && !record.partial;
-        let since = if known { since } else { 0 };
-        let news: Vec<&Instance> =
-            record.instances.iter().filter(|instance| since == 0 || instance.changed > since).collect();
-        let details = news.iter().map(|instance| {
+    pub fn full(record: &NodeRecord, base_version: u64) -> Self {
+        let can_diff = base_version > 0 && base_version >= record.removals.truncated_version && base_version <= record.version && !record.partial;
+        let base_version = if can_diff { base_version } else { 0 };
+        let included: Vec<&Instance> =
+            record.instances.iter().filter(|instance| base_version == 0 || instance.modified_version > base_version).collect();
+        let instance_details = included.iter().map(|instance| {
             let Instance { labels, card, bundle, capacity, layout, .. } = instance;
-            Detail(labels.clone(), *card, *bundle, *capacity, *layout)
+            InstanceDetails(labels.clone(), *card, *bundle, *capacity, *layout)
         });
-        let rest =
-            Rest { labels: record.labels.clone(), withdrawn: record.withdrawn.clone(), details: details.collect() };
-        // Who holds only the vital part cannot pass on more.
-        let rest = (!record.partial).then_some(rest);
-        Self { since, rest, ..Self::with_parts(record, &news) }
+        let record_details =
+            RecordDetails { labels: record.labels.clone(), withdrawn: record.removals.clone(), instance_details: instance_details.collect() };
+        // A partial replica can only produce a summary.
+        let record_details = (!record.partial).then_some(record_details);
+        Self { base_version, record_details, ..Self::with_instances(record, &included) }
     }
 
-    /// Who, where, and what it serves: what a newcomer needs first.
+    /// Builds a summary: the identity, addresses and endpoints that a joining node needs first.
     #[must_use]
-    pub fn vital(record: &NodeRecord) -> Self {
-        Self::with_parts(record, &record.instances.iter().collect::<Vec<_>>())
+    pub fn summary(record: &NodeRecord) -> Self {
+        Self::with_instances(record, &record.instances.iter().collect::<Vec<_>>())
     }
 
-    fn with_parts(record: &NodeRecord, news: &[&Instance]) -> Self {
-        let part = |instance: &&Instance| {
-            let Instance { endpoint, kind, lifecycle, model, changed, .. } = instance;
-            Part(endpoint.clone(), *kind, *lifecycle, model.clone(), *changed)
+    fn with_instances(record: &NodeRecord, included: &[&Instance]) -> Self {
+        let summarize = |instance: &&Instance| {
+            let Instance { endpoint, kind, lifecycle, model, modified_version, .. } = instance;
+            InstanceSummary(endpoint.clone(), *kind, *lifecycle, model.clone(), *modified_version)
         };
         Self {
             node: record.node.clone(),
             incarnation: record.incarnation,
             version: record.version,
-            since: 0,
-            count: u32::try_from(record.instances.len()).unwrap_or(u32::MAX),
+            base_version: 0,
+            num_instances: u32::try_from(record.instances.len()).unwrap_or(u32::MAX),
             address: record.address,
             http: record.http,
             roles: record.roles.clone(),
             software: record.software.clone(),
-            parts: news.iter().map(part).collect(),
-            rest: None,
+            summaries: included.iter().map(summarize).collect(),
+            record_details: None,
         }
     }
 
-    /// Whether it is more than the vital part.
+    /// Returns `false` for a summary patch.
     #[must_use]
-    pub const fn is_whole(&self) -> bool {
-        self.rest.is_some()
+    pub const fn is_full(&self) -> bool {
+        self.record_details.is_some()
     }
 
-    /// The record that results from applying it to what is held of the same life.
-    pub fn apply(self, held: &NodeRecord) -> Result<NodeRecord, PatchError> {
-        if self.since > 0 && (held.version < self.since || held.version > self.version || held.partial) {
-            return Err(PatchError::Gap);
+    /// Applies the patch to `current`, which must belong to the same incarnation.
+    pub fn apply(self, current: &NodeRecord) -> Result<NodeRecord, PatchError> {
+        if self.base_version > 0 && (current.version < self.base_version || current.version > self.version || current.partial) {
+            return Err(PatchError::VersionGap);
         }
-        let partial = self.rest.is_none();
-        let (labels, withdrawn, details) = match self.rest {
-            Some(rest) if rest.details.len() == self.parts.len() => (rest.labels, rest.withdrawn, rest.details),
+        let partial = self.record_details.is_none();
+        let (labels, removals, instance_details) = match self.record_details {
+            Some(record_details) if record_details.instance_details.len() == self.summaries.len() => (record_details.labels, record_details.withdrawn, record_details.instance_details),
             Some(_) => return Err(PatchError::Malformed),
-            None if self.since > 0 => return Err(PatchError::Malformed),
-            None => (BTreeMap::new(), Withdrawn::default(), Vec::new()),
+            None if self.base_version > 0 => return Err(PatchError::Malformed),
+            None => (BTreeMap::new(), RemovalLog::default(), Vec::new()),
         };
         let mut instances: BTreeMap<EndpointName, Instance> = BTreeMap::new();
-        if self.since > 0 {
-            let stays = |instance: &&Instance| {
+        if self.base_version > 0 {
+            let is_retained = |instance: &&Instance| {
                 let hash = endpoint_hash(&instance.endpoint);
-                !withdrawn.recent.iter().any(|(gone, version)| *gone == hash && *version >= instance.changed)
+                !removals.recent.iter().any(|(removed, version)| *removed == hash && *version >= instance.modified_version)
             };
-            let kept = held.instances.iter().filter(stays);
-            instances.extend(kept.map(|instance| (instance.endpoint.clone(), instance.clone())));
+            let retained = current.instances.iter().filter(is_retained);
+            instances.extend(retained.map(|instance| (instance.endpoint.clone(), instance.clone())));
         }
-        let mut details = details.into_iter();
-        for Part(endpoint, kind, lifecycle, model, changed) in self.parts {
-            let mut instance = Instance { model, changed, ..Instance::new(endpoint.clone(), kind, lifecycle) };
-            if let Some(Detail(labels, card, bundle, capacity, layout)) = details.next() {
+        let mut instance_details = instance_details.into_iter();
+        for InstanceSummary(endpoint, kind, lifecycle, model, modified_version) in self.summaries {
+            let mut instance = Instance { model, modified_version, ..Instance::new(endpoint.clone(), kind, lifecycle) };
+            if let Some(InstanceDetails(labels, card, bundle, capacity, layout)) = instance_details.next() {
                 instance = Instance { labels, card, bundle, capacity, layout, ..instance };
             }
             instances.insert(endpoint, instance);
         }
-        if instances.len() != self.count as usize || withdrawn.recent.len() > Withdrawn::KEPT {
-            return Err(if self.since > 0 { PatchError::Gap } else { PatchError::Malformed });
+        if instances.len() != self.num_instances as usize || removals.recent.len() > RemovalLog::MAX_ENTRIES {
+            return Err(if self.base_version > 0 { PatchError::VersionGap } else { PatchError::Malformed });
         }
         let record = NodeRecord {
             node: self.node,
@@ -167,10 +168,10 @@ impl Patch {
             software: self.software,
             labels,
             instances: instances.into_values().collect(),
-            withdrawn,
+            removals,
             partial,
         };
-        if encoded_len(&record) > RECORD_MAX { Err(PatchError::Malformed) } else { Ok(record) }
+        if encoded_len(&record) > MAX_RECORD_BYTES { Err(PatchError::Malformed) } else { Ok(record) }
     }
 }
 

@@ -1,13 +1,10 @@
-//! What two directories say to one another, and the answers.
-//!
-//! Called by [`super::DirectoryEngine`] and by the actor that carries the bytes. Pure. One question, one answer; each within
-//! the bounds below, so that no message is large and no answer takes long.
+//! Size-bounded request and response messages for anti-entropy and record pulls.
 //!
 //! ```text
-//! Root  ──▶ Same | Sums                  every now and then, with a member drawn at random: 12 bytes when nothing is new
-//! List  ──▶ Entries, in pages            only the buckets that differ
-//! Hint  ──▶ Noted                        what the other side lacks; it pulls
-//! Pull  ──▶ Patches                      the records themselves, as differences where possible
+//! CompareRoot  -> InSync | BucketSums   periodic, with a random peer; 12 bytes when in sync
+//! ListVersions -> Entries               paginated; only the buckets that differ
+//! Hint         -> Ack                   versions that the peer should pull
+//! Pull         -> Patches               records, as diffs where possible
 //! ```
 
 use serde::Deserialize;
@@ -15,171 +12,173 @@ use serde::Serialize;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
-use super::DirectoryCore;
-use super::Entry;
-use super::Patch;
-use super::Tally;
+use super::RecordStore;
+use super::DigestEntry;
+use super::RecordPatch;
+use super::VersionDigest;
 use crate::record::delta::encoded_len;
-use super::version_digest::BUCKETS;
+use super::version_digest::NUM_BUCKETS;
 
-/// Entries in one message.
-pub const ENTRIES_MAX: usize = 512;
-/// Records asked for in one message.
-pub const WANTS_MAX: usize = 128;
-/// Encoded bytes of patches in one message; one patch alone may have [`super::RECORD_MAX`].
-pub const PATCHES_BYTES_MAX: usize = 48 * 1024;
+/// Maximum number of digest entries per message.
+pub const MAX_DIGEST_ENTRIES: usize = 512;
+/// Maximum number of records per pull request.
+pub const MAX_RECORDS_PER_PULL: usize = 128;
+/// Maximum encoded size of the patches in a response. The first patch is always included and may
+/// reach [`super::MAX_RECORD_BYTES`].
+pub const MAX_PULL_RESPONSE_BYTES: usize = 48 * 1024;
 
-/// A question.
+/// Request from one directory to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
-    /// Is everything the same?
+pub enum DirectoryRequest {
+    /// Compares the sender's root hash with the receiver's.
     #[serde(rename = "r")]
-    Root(u64),
-    /// Which versions do you hold in these buckets, from behind this name on?
+    CompareRoot(u64),
+    /// Lists the record versions in these buckets, starting after the given node.
     #[serde(rename = "l")]
-    List(Vec<u8>, Option<NodeId>),
-    /// These are newer here than there; at most [`ENTRIES_MAX`].
+    ListVersions(Vec<u8>, Option<NodeId>),
+    /// Reports up to [`MAX_DIGEST_ENTRIES`] records of which the sender has a newer version.
     #[serde(rename = "h")]
-    Hint(Vec<Entry>),
-    /// Give me these records; `vital`: only what comes first. At most [`WANTS_MAX`].
+    Hint(Vec<DigestEntry>),
+    /// Fetches records.
     #[serde(rename = "p")]
     Pull {
-        /// Only the vital parts.
-        vital: bool,
-        /// Of whom.
-        wants: Vec<Want>,
+        /// Whether to return summaries instead of full records.
+        summary_only: bool,
+        /// At most [`MAX_RECORDS_PER_PULL`] records to fetch.
+        queries: Vec<RecordQuery>,
     },
 }
 
-/// One record asked for.
+/// Identifies one record in a pull request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Want {
-    /// Whose.
+pub struct RecordQuery {
+    /// Owner of the record.
     pub node: NodeId,
-    /// In which life.
+    /// Expected incarnation of the owner.
     pub incarnation: Incarnation,
-    /// The version held whole; 0: none.
-    pub since: u64,
+    /// Version of the requester's full replica, or 0 if there is none.
+    pub base_version: u64,
 }
 
-/// An answer.
+/// Response to a [`DirectoryRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
-    /// Nothing differs.
+pub enum DirectoryResponse {
+    /// The root hashes match.
     #[serde(rename = "s")]
-    Same,
-    /// Something does: the sum of each bucket.
+    InSync,
+    /// The root hashes differ. Carries the checksum of each bucket.
     #[serde(rename = "b")]
-    Sums(Vec<u64>),
-    /// What is held, in the order of the buckets asked for; and whether there is more behind the last one.
+    BucketSums(Vec<u64>),
+    /// A page of entries in bucket order, and whether more pages follow.
     #[serde(rename = "e")]
-    Entries(Vec<Entry>, bool),
-    /// Thank you.
+    Entries(Vec<DigestEntry>, bool),
+    /// Acknowledges a hint.
     #[serde(rename = "n")]
-    Noted,
-    /// The records that are held and newer, for the first `served` of the wants; the others had no room.
+    Ack,
+    /// Result of a pull.
     #[serde(rename = "p")]
     Patches {
-        /// Wants looked at.
-        served: u32,
-        /// What was found.
-        patches: Vec<Patch>,
+        /// Number of leading queries processed before the response was full.
+        num_processed: u32,
+        /// Patches for the processed queries that the responder could satisfy.
+        patches: Vec<RecordPatch>,
     },
 }
 
-impl Ask {
-    /// Whether it keeps the bounds; one that does not is refused unread.
+impl DirectoryRequest {
+    /// Checks the size limits. Requests that exceed them are rejected.
     #[must_use]
-    pub fn is_bounded(&self) -> bool {
+    pub fn is_within_limits(&self) -> bool {
         match self {
-            Self::Root(_) => true,
-            Self::List(buckets, _) => buckets.len() <= BUCKETS,
-            Self::Hint(entries) => entries.len() <= ENTRIES_MAX,
-            Self::Pull { wants, .. } => wants.len() <= WANTS_MAX,
+            Self::CompareRoot(_) => true,
+            Self::ListVersions(buckets, _) => buckets.len() <= NUM_BUCKETS,
+            Self::Hint(entries) => entries.len() <= MAX_DIGEST_ENTRIES,
+            Self::Pull { queries, .. } => queries.len() <= MAX_RECORDS_PER_PULL,
         }
     }
 
-    /// The word for metrics.
+    /// Returns the metric label value.
     #[must_use]
     pub const fn label(&self) -> &'static str {
         match self {
-            Self::Root(_) => "root",
-            Self::List(..) => "list",
+            Self::CompareRoot(_) => "root",
+            Self::ListVersions(..) => "list",
             Self::Hint(_) => "hint",
             Self::Pull { .. } => "pull",
         }
     }
 }
 
-impl Told {
-    /// Whether it keeps the bounds; one that does not is dropped.
+impl DirectoryResponse {
+    /// Checks the size limits. Responses that exceed them are dropped.
     #[must_use]
-    pub fn is_bounded(&self) -> bool {
+    pub fn is_within_limits(&self) -> bool {
         match self {
-            Self::Same | Self::Noted => true,
-            Self::Sums(sums) => sums.len() == BUCKETS,
-            Self::Entries(entries, _) => entries.len() <= ENTRIES_MAX,
-            Self::Patches { patches, .. } => patches.len() <= WANTS_MAX,
+            Self::InSync | Self::Ack => true,
+            Self::BucketSums(sums) => sums.len() == NUM_BUCKETS,
+            Self::Entries(entries, _) => entries.len() <= MAX_DIGEST_ENTRIES,
+            Self::Patches { patches, .. } => patches.len() <= MAX_RECORDS_PER_PULL,
         }
     }
 }
 
-/// Answers everything but a hint, which is for the engine.
+/// Builds the response. Hints are only acknowledged here; the state machine acts on them.
 #[must_use]
-pub(super) fn answer(core: &DirectoryCore, ask: &Ask) -> Told {
-    match ask {
-        Ask::Root(root) if *root == core.tally().root() => Told::Same,
-        Ask::Root(_) => Told::Sums(core.tally().sums().to_vec()),
-        Ask::List(buckets, after) => {
+pub(super) fn handle_request(store: &RecordStore, request: &DirectoryRequest) -> DirectoryResponse {
+    match request {
+        DirectoryRequest::CompareRoot(root) if *root == store.digest().root() => DirectoryResponse::InSync,
+        DirectoryRequest::CompareRoot(_) => DirectoryResponse::BucketSums(store.digest().sums().to_vec()),
+        DirectoryRequest::ListVersions(buckets, after) => {
             let mut buckets = buckets.clone();
             buckets.sort_unstable();
             buckets.dedup();
-            let (entries, more) = core.tally().entries(&buckets, after.as_ref(), ENTRIES_MAX);
-            Told::Entries(entries, more)
+            let (entries, has_more) = store.digest().entries(&buckets, after.as_ref(), MAX_DIGEST_ENTRIES);
+            DirectoryResponse::Entries(entries, has_more)
         }
-        Ask::Hint(_) => Told::Noted,
-        Ask::Pull { vital, wants } => serve(core, *vital, wants),
+        DirectoryRequest::Hint(_) => DirectoryResponse::Ack,
+        DirectoryRequest::Pull { summary_only, queries } => handle_pull(store, *summary_only, queries),
     }
 }
 
-fn serve(core: &DirectoryCore, vital: bool, wants: &[Want]) -> Told {
-    let (mut left, mut patches) = (PATCHES_BYTES_MAX, Vec::new());
-    for (at, want) in wants.iter().enumerate() {
-        let Some(record) = core.record(&want.node).filter(|record| record.incarnation == want.incarnation) else {
+fn handle_pull(store: &RecordStore, summary_only: bool, queries: &[RecordQuery]) -> DirectoryResponse {
+    let (mut remaining_bytes, mut patches) = (MAX_PULL_RESPONSE_BYTES, Vec::new());
+    for (index, query) in queries.iter().enumerate() {
+        let Some(record) = store.record(&query.node).filter(|record| record.incarnation == query.incarnation) else {
             continue;
         };
-        let patch = if vital { Patch::vital(record) } else { Patch::whole(record, want.since) };
-        if !vital && (record.partial || record.version <= want.since) {
+        let patch = if summary_only { RecordPatch::summary(record) } else { RecordPatch::full(record, query.base_version) };
+        if !summary_only && (record.partial || record.version <= query.base_version) {
             continue;
         }
         let len = encoded_len(&patch);
-        if len > left && !patches.is_empty() {
-            return Told::Patches { served: u32::try_from(at).unwrap_or(u32::MAX), patches };
+        if len > remaining_bytes && !patches.is_empty() {
+            return DirectoryResponse::Patches { num_processed: u32::try_from(index).unwrap_or(u32::MAX), patches };
         }
-        left = left.saturating_sub(len);
+        remaining_bytes = remaining_bytes.saturating_sub(len);
         patches.push(patch);
     }
-    Told::Patches { served: u32::try_from(wants.len()).unwrap_or(u32::MAX), patches }
+    DirectoryResponse::Patches { num_processed: u32::try_from(queries.len()).unwrap_or(u32::MAX), patches }
 }
 
-/// What a page of the other side's entries says: theirs that are newer, and ours that they lack or hold older.
+/// Compares a page of remote entries with the local digest. Returns the entries that are newer on
+/// the peer, then those that are newer locally.
 ///
-/// `buckets` and `after` are those of the question, `more` of the answer: they bound the part that the page speaks about.
+/// `buckets`, `after` and `has_more` delimit the key range that the page covers.
 #[must_use]
-pub(super) fn compare(
-    ours: &Tally,
+pub(super) fn diff_page(
+    local: &VersionDigest,
     buckets: &[u8],
     after: Option<&NodeId>,
-    theirs: &[Entry], more: bool,
-) -> (Vec<Entry>, Vec<Entry>) {
-    let newer = theirs.iter().filter(|entry| ours.stamp(&entry.node).is_none_or(|stamp| stamp < entry.stamp));
-    let newer: Vec<Entry> = newer.cloned().collect();
-    // Ours in the same stretch; an honest page is in order, so its end is its last entry.
-    let (stretch, _) = ours.entries(buckets, after, usize::MAX);
-    let place = |node: &NodeId| (Tally::bucket(node), node.clone());
-    let end = theirs.last().filter(|_| more).map(|entry| place(&entry.node));
-    let known: std::collections::BTreeMap<&NodeId, _> = theirs.iter().map(|entry| (&entry.node, entry.stamp)).collect();
-    let within = |entry: &Entry| end.as_ref().is_none_or(|end| place(&entry.node) <= *end);
-    let lacking = |entry: &Entry| known.get(&entry.node).is_none_or(|stamp| *stamp < entry.stamp);
-    (newer, stretch.into_iter().filter(|entry| within(entry) && lacking(entry)).collect())
+    remote: &[DigestEntry], has_more: bool,
+) -> (Vec<DigestEntry>, Vec<DigestEntry>) {
+    let newer = remote.iter().filter(|entry| local.stamp(&entry.node).is_none_or(|stamp| stamp < entry.stamp));
+    let newer: Vec<DigestEntry> = newer.cloned().collect();
+    // A well-formed page is sorted, so its last entry ends the range.
+    let (local_entries, _) = local.entries(buckets, after, usize::MAX);
+    let sort_key = |node: &NodeId| (VersionDigest::bucket(node), node.clone());
+    let end = remote.last().filter(|_| has_more).map(|entry| sort_key(&entry.node));
+    let remote_stamps: std::collections::BTreeMap<&NodeId, _> = remote.iter().map(|entry| (&entry.node, entry.stamp)).collect();
+    let in_page = |entry: &DigestEntry| end.as_ref().is_none_or(|end| sort_key(&entry.node) <= *end);
+    let is_stale_on_peer = |entry: &DigestEntry| remote_stamps.get(&entry.node).is_none_or(|stamp| *stamp < entry.stamp);
+    (newer, local_entries.into_iter().filter(|entry| in_page(entry) && is_stale_on_peer(entry)).collect())
 }

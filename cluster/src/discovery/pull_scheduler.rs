@@ -1,11 +1,8 @@
-//! Which records to pull now, from whom, and when to try the others again.
+//! Schedules record pulls: peer selection, batching and retries.
 //!
-//! Called by [`super::DirectoryEngine`]. Pure: time and draws are arguments. Bounds: [`PULLS_MAX`] questions at one time, one
-//! wish for each member.
-//!
-//! A record is pulled from the node that told of its new version: it stood one step nearer to the source, so the load
-//! of a change spreads as its rumour does. Without one a member drawn at random is asked, and every second try goes to the
-//! node itself. Records of which nothing is held come first, and where many are missing only their vital parts.
+//! A record is pulled from the peer that reported the new version, which spreads load along the
+//! gossip path. Without such a peer, attempts alternate between a random member and the record's
+//! owner. Missing records take priority over stale ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,219 +11,214 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use starling_ids::NodeId;
 
-use super::DirectoryCore;
-use super::protocol::Ask;
-use super::protocol::WANTS_MAX;
-use super::protocol::Want;
+use super::RecordStore;
+use super::protocol::DirectoryRequest;
+use super::protocol::MAX_RECORDS_PER_PULL;
+use super::protocol::RecordQuery;
 
-/// Questions for records at one time.
-pub const PULLS_MAX: usize = 8;
-/// From this many missing records on, their vital parts are pulled first.
-pub(super) const VITAL_FROM: usize = 8;
-/// In a cluster of at most this many others each node is asked for its own record: nobody is overrun.
-const DIRECT_MAX: usize = 16;
-/// A question without any outcome is given up after this long.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of in-flight pull requests.
+pub const MAX_CONCURRENT_PULLS: usize = 8;
+/// Summaries are pulled first when more records than this are missing.
+pub(super) const SUMMARY_THRESHOLD: usize = 8;
+/// Clusters this small can pull directly from a record's owner without overloading it.
+const MAX_PEERS_FOR_DIRECT_PULL: usize = 16;
+const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-struct Wish {
-    teller: Option<NodeId>,
+struct PendingPull {
+    preferred_peer: Option<NodeId>,
     not_before: Duration,
     failures: u32,
-    running: bool,
-    /// A difference did not fit: take all of it.
-    anew: bool,
+    inflight: bool,
+    /// Set after a diff failed to apply.
+    needs_full_record: bool,
 }
 
 #[derive(Debug)]
-struct Running {
+struct InflightRequest {
     peer: NodeId,
-    vital: bool,
+    summary_only: bool,
     nodes: Vec<NodeId>,
-    since: Duration,
+    sent_at: Duration,
 }
 
-/// Records wished for, and the questions under way.
+/// Tracks at most one pending pull per member, and the requests in flight.
 #[derive(Debug, Default)]
-pub(super) struct Pulls {
-    wishes: BTreeMap<NodeId, Wish>,
-    running: BTreeMap<u64, Running>,
+pub(super) struct PullScheduler {
+    pending: BTreeMap<NodeId, PendingPull>,
+    inflight: BTreeMap<u64, InflightRequest>,
 }
 
-impl Pulls {
-    /// A record is wanted from `at` on; `teller` has it.
-    pub(super) fn want(&mut self, node: &NodeId, teller: Option<&NodeId>, at: Duration) {
-        let known = self.wishes.contains_key(node);
-        let wish = self.wishes.entry(node.clone()).or_default();
-        wish.not_before = if known { wish.not_before.min(at) } else { at };
-        if teller.is_some() {
-            wish.teller = teller.cloned();
-            wish.failures = 0;
+impl PullScheduler {
+    /// Queues a pull of `node`'s record. `preferred_peer` is known to have the record.
+    pub(super) fn enqueue(&mut self, node: &NodeId, preferred_peer: Option<&NodeId>, not_before: Duration) {
+        let already_pending = self.pending.contains_key(node);
+        let pull = self.pending.entry(node.clone()).or_default();
+        pull.not_before = if already_pending { pull.not_before.min(not_before) } else { not_before };
+        if preferred_peer.is_some() {
+            pull.preferred_peer = preferred_peer.cloned();
+            pull.failures = 0;
         }
     }
 
-    /// A patch did not fit what is held.
-    pub(super) fn anew(&mut self, node: &NodeId) {
-        if let Some(wish) = self.wishes.get_mut(node) {
-            wish.anew = true;
+    pub(super) fn require_full_record(&mut self, node: &NodeId) {
+        if let Some(pull) = self.pending.get_mut(node) {
+            pull.needs_full_record = true;
         }
     }
 
-    /// Forgets wishes that have come true or have become pointless.
-    pub(super) fn keep(&mut self, wanted: impl Fn(&NodeId) -> bool) {
-        self.wishes.retain(|node, _| wanted(node));
+    pub(super) fn retain(&mut self, is_needed: impl Fn(&NodeId) -> bool) {
+        self.pending.retain(|node, _| is_needed(node));
     }
 
-    /// It has come true, or has become pointless.
-    pub(super) fn done(&mut self, node: &NodeId) {
-        self.wishes.remove(node);
+    pub(super) fn remove(&mut self, node: &NodeId) {
+        self.pending.remove(node);
     }
 
-    /// When [`Pulls::plan`] has something to do next; `None` while the questions under way have to end first.
-    pub(super) fn next(&self) -> Option<Duration> {
-        let give_up = self.running.values().map(|running| running.since + ANSWER_MAX).min();
-        if self.running.len() >= PULLS_MAX {
-            return give_up;
+    /// Returns when [`Self::schedule`] next has work, or `None` if idle.
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        let expiry = self.inflight.values().map(|request| request.sent_at + PULL_TIMEOUT).min();
+        if self.inflight.len() >= MAX_CONCURRENT_PULLS {
+            return expiry;
         }
-        let due = self.wishes.values().filter(|wish| !wish.running).map(|wish| wish.not_before).min();
-        due.into_iter().chain(give_up).min()
+        let due = self.pending.values().filter(|pull| !pull.inflight).map(|pull| pull.not_before).min();
+        due.into_iter().chain(expiry).min()
     }
 
-    /// The questions to ask now, each with its number.
-    pub(super) fn plan(
+    /// Expires timed-out requests and returns new ones as `(request ID, peer, request)`.
+    pub(super) fn schedule(
         &mut self,
-        core: &DirectoryCore,
-        ticket: &mut u64,
+        store: &RecordStore,
+        last_request_id: &mut u64,
         rng: &mut StdRng,
         now: Duration,
-    ) -> Vec<(u64, NodeId, Ask)> {
-        let late = self.running.iter().filter(|(_, running)| running.since + ANSWER_MAX <= now);
-        for ticket in late.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
-            self.failed(ticket, rng, now);
+    ) -> Vec<(u64, NodeId, DirectoryRequest)> {
+        let expired = self.inflight.iter().filter(|(_, request)| request.sent_at + PULL_TIMEOUT <= now);
+        for request_id in expired.map(|(request_id, _)| *request_id).collect::<Vec<_>>() {
+            self.on_failure(request_id, rng, now);
         }
-        let mut free = PULLS_MAX.saturating_sub(self.running.len());
-        if free == 0 {
+        let mut free_slots = MAX_CONCURRENT_PULLS.saturating_sub(self.inflight.len());
+        if free_slots == 0 {
             return Vec::new();
         }
-        let due = |(_, wish): &(&NodeId, &Wish)| !wish.running && wish.not_before <= now;
-        let due = self.wishes.iter().filter(due).map(|(node, _)| node.clone());
-        let (missing, held): (Vec<NodeId>, Vec<NodeId>) = due.partition(|node| core.record(node).is_none());
-        let vital = missing.len() > VITAL_FROM;
-        let mut groups: Vec<(NodeId, bool, Vec<NodeId>)> = Vec::new();
-        let mut helper = None;
-        for (node, vital) in missing.into_iter().map(|node| (node, vital)).chain(held.into_iter().map(|n| (n, false))) {
-            let Some(peer) = self.source(&node, core, &mut helper, rng) else { continue };
-            let room = |(at, kind, nodes): &&mut (NodeId, bool, Vec<NodeId>)| {
-                *at == peer && *kind == vital && nodes.len() < WANTS_MAX
+        let due = |(_, pull): &(&NodeId, &PendingPull)| !pull.inflight && pull.not_before <= now;
+        let due = self.pending.iter().filter(due).map(|(node, _)| node.clone());
+        let (missing, stale): (Vec<NodeId>, Vec<NodeId>) = due.partition(|node| store.record(node).is_none());
+        let summary_only = missing.len() > SUMMARY_THRESHOLD;
+        let mut batches: Vec<(NodeId, bool, Vec<NodeId>)> = Vec::new();
+        let mut random_peer = None;
+        for (node, summary_only) in missing.into_iter().map(|node| (node, summary_only)).chain(stale.into_iter().map(|n| (n, false))) {
+            let Some(peer) = self.select_peer(&node, store, &mut random_peer, rng) else { continue };
+            let can_join = |(batch_peer, batch_summary_only, nodes): &&mut (NodeId, bool, Vec<NodeId>)| {
+                *batch_peer == peer && *batch_summary_only == summary_only && nodes.len() < MAX_RECORDS_PER_PULL
             };
-            match groups.iter_mut().find(room) {
+            match batches.iter_mut().find(can_join) {
                 Some((.., nodes)) => nodes.push(node),
-                None if free == 0 => continue,
+                None if free_slots == 0 => continue,
                 None => {
-                    free -= 1;
-                    groups.push((peer, vital, vec![node]));
+                    free_slots -= 1;
+                    batches.push((peer, summary_only, vec![node]));
                 }
             }
-            if groups.last().is_some_and(|(.., nodes)| nodes.len() == WANTS_MAX) {
-                helper = None;
+            if batches.last().is_some_and(|(.., nodes)| nodes.len() == MAX_RECORDS_PER_PULL) {
+                random_peer = None;
             }
         }
-        groups.into_iter().map(|(peer, vital, nodes)| self.start(core, peer, vital, nodes, ticket, now)).collect()
+        batches.into_iter().map(|(peer, summary_only, nodes)| self.start_request(store, peer, summary_only, nodes, last_request_id, now)).collect()
     }
 
-    fn start(
+    fn start_request(
         &mut self,
-        core: &DirectoryCore,
-        peer: NodeId, vital: bool, nodes: Vec<NodeId>,
-        ticket: &mut u64,
+        store: &RecordStore,
+        peer: NodeId, summary_only: bool, nodes: Vec<NodeId>,
+        last_request_id: &mut u64,
         now: Duration,
-    ) -> (u64, NodeId, Ask) {
-        let mut wants = Vec::with_capacity(nodes.len());
+    ) -> (u64, NodeId, DirectoryRequest) {
+        let mut queries = Vec::with_capacity(nodes.len());
         for node in &nodes {
-            let Some((member, wish)) = core.member(node).zip(self.wishes.get_mut(node)) else { continue };
-            wish.running = true;
-            let held = core.record(node).filter(|record| !record.partial && !wish.anew);
-            let since = held.map_or(0, |record| record.version);
-            wants.push(Want { node: node.clone(), incarnation: member.incarnation, since });
+            let Some((member, pull)) = store.member(node).zip(self.pending.get_mut(node)) else { continue };
+            pull.inflight = true;
+            let base = store.record(node).filter(|record| !record.partial && !pull.needs_full_record);
+            let base_version = base.map_or(0, |record| record.version);
+            queries.push(RecordQuery { node: node.clone(), incarnation: member.incarnation, base_version });
         }
-        *ticket += 1;
-        self.running.insert(*ticket, Running { peer: peer.clone(), vital, nodes, since: now });
-        (*ticket, peer, Ask::Pull { vital, wants })
+        *last_request_id += 1;
+        self.inflight.insert(*last_request_id, InflightRequest { peer: peer.clone(), summary_only, nodes, sent_at: now });
+        (*last_request_id, peer, DirectoryRequest::Pull { summary_only, queries })
     }
 
-    fn source(
+    fn select_peer(
         &self,
         node: &NodeId,
-        core: &DirectoryCore,
-        helper: &mut Option<NodeId>,
+        store: &RecordStore,
+        random_peer: &mut Option<NodeId>,
         rng: &mut StdRng,
     ) -> Option<NodeId> {
-        let wish = self.wishes.get(node)?;
-        let member = |peer: &&NodeId| core.member(peer).is_some_and(|member| !member.suspect);
-        if let Some(teller) = wish.teller.as_ref().filter(member) {
-            return Some(teller.clone());
+        let pull = self.pending.get(node)?;
+        let is_healthy = |peer: &&NodeId| store.member(peer).is_some_and(|is_healthy| !is_healthy.suspect);
+        if let Some(preferred_peer) = pull.preferred_peer.as_ref().filter(is_healthy) {
+            return Some(preferred_peer.clone());
         }
-        if core.others() <= DIRECT_MAX || wish.failures % 2 == 1 {
+        if store.num_peers() <= MAX_PEERS_FOR_DIRECT_PULL || pull.failures % 2 == 1 {
             return Some(node.clone());
         }
-        if helper.is_none() {
-            *helper = core.peer(rng.random_range(0..usize::MAX)).cloned();
+        if random_peer.is_none() {
+            *random_peer = store.pick_peer(rng.random_range(0..usize::MAX)).cloned();
         }
-        Some(helper.as_ref().unwrap_or(node).clone())
+        Some(random_peer.as_ref().unwrap_or(node).clone())
     }
 
-    /// The question has its answer: the peer looked at the first `served` of the wants. Call it once the patches were offered.
-    pub(super) fn answered(
+    /// Completes a request. Call after applying its patches to `store`.
+    pub(super) fn on_response(
         &mut self,
-        core: &DirectoryCore,
-        ticket: u64, served: usize,
+        store: &RecordStore,
+        request_id: u64, num_processed: usize,
         rng: &mut StdRng,
         now: Duration,
     ) {
-        let Some(running) = self.running.remove(&ticket) else { return };
-        for (at, node) in running.nodes.iter().enumerate() {
-            if !core.wanted().contains(node) {
-                self.wishes.remove(node);
+        let Some(request) = self.inflight.remove(&request_id) else { return };
+        for (index, node) in request.nodes.iter().enumerate() {
+            if !store.outdated().contains(node) {
+                self.pending.remove(node);
                 continue;
             }
-            let Some(wish) = self.wishes.get_mut(node) else { continue };
-            wish.running = false;
-            let came = running.vital && core.record(node).is_some();
-            if came || (at >= served && served > 0) {
-                // The rest follows, or there was no room for it: at once.
-                wish.not_before = now;
+            let Some(pull) = self.pending.get_mut(node) else { continue };
+            pull.inflight = false;
+            let summary_received = request.summary_only && store.record(node).is_some();
+            if summary_received || (index >= num_processed && num_processed > 0) {
+                // The details are still missing or the response was full, so skip the backoff.
+                pull.not_before = now;
             } else {
-                wish.fail(rng, now);
+                pull.back_off(rng, now);
             }
         }
     }
 
-    /// There is no answer. Whether the question was one of these.
-    pub(super) fn failed(&mut self, ticket: u64, rng: &mut StdRng, now: Duration) -> bool {
-        let Some(running) = self.running.remove(&ticket) else { return false };
-        for node in &running.nodes {
-            if let Some(wish) = self.wishes.get_mut(node) {
-                wish.running = false;
-                wish.fail(rng, now);
+    /// Schedules retries for a failed request. Returns `false` if the ID is unknown.
+    pub(super) fn on_failure(&mut self, request_id: u64, rng: &mut StdRng, now: Duration) -> bool {
+        let Some(request) = self.inflight.remove(&request_id) else { return false };
+        for node in &request.nodes {
+            if let Some(pull) = self.pending.get_mut(node) {
+                pull.inflight = false;
+                pull.back_off(rng, now);
             }
         }
         true
     }
 
-    /// Who was asked.
-    pub(super) fn asked(&self, ticket: u64) -> Option<&NodeId> {
-        self.running.get(&ticket).map(|running| &running.peer)
+    pub(super) fn inflight_peer(&self, request_id: u64) -> Option<&NodeId> {
+        self.inflight.get(&request_id).map(|request| &request.peer)
     }
 }
 
-impl Wish {
-    /// Somebody else next time, and later after each failure in a row.
-    fn fail(&mut self, rng: &mut StdRng, now: Duration) {
-        let wait = RETRY_FIRST.saturating_mul(1 << self.failures.min(8)).min(RETRY_MAX);
-        self.teller = None;
+impl PendingPull {
+    /// Applies jittered exponential backoff and clears the preferred peer.
+    fn back_off(&mut self, rng: &mut StdRng, now: Duration) {
+        let backoff = INITIAL_BACKOFF.saturating_mul(1 << self.failures.min(8)).min(MAX_BACKOFF);
+        self.preferred_peer = None;
         self.failures = self.failures.saturating_add(1);
-        self.not_before = now + wait.mul_f64(rng.random_range(0.5..1.0));
+        self.not_before = now + backoff.mul_f64(rng.random_range(0.5..1.0));
     }
 }

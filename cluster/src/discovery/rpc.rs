@@ -1,7 +1,4 @@
-//! What the Directory actor asks other nodes, and its answer to the same question from them.
-//!
-//! Run as tasks of the Directory actor; each ends with a message to it. Bounds: [`WAIT`] for every answer,
-//! [`SERVED_MAX`] questions in work here: one more is refused as overloaded, and its asker goes elsewhere.
+//! RPC client, RPC handler and timer of the directory actor.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -19,83 +16,83 @@ use tokio::time::timeout;
 
 use super::actor::DirectoryMsg;
 use super::actor::OP_DIRECTORY;
-use super::protocol::Ask;
-use super::protocol::Told;
-use crate::control::Caller;
+use super::protocol::DirectoryRequest;
+use super::protocol::DirectoryResponse;
+use crate::control::ControlCaller;
 use crate::supervision::Handle;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Longest wait for an answer.
-const WAIT: Duration = Duration::from_secs(2);
-/// Questions of other nodes in work at one time.
-const SERVED_MAX: usize = 16;
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Incoming requests beyond this limit are rejected as overloaded.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-/// Wakes the actor whenever `due` has come; `due` is moved by the actor.
-pub(super) async fn clock(directory: ActorRef<DirectoryMsg>, mut due: watch::Receiver<Instant>) {
+/// Sends a tick whenever the deadline set by the actor expires.
+pub(super) async fn run_timer(directory: ActorRef<DirectoryMsg>, mut deadline: watch::Receiver<Instant>) {
     loop {
-        let at = *due.borrow_and_update();
+        let wake_at = *deadline.borrow_and_update();
         tokio::select! {
-            () = sleep_until(at) => {
-                if directory.cast(DirectoryMsg::Tick).is_err() || due.changed().await.is_err() {
+            () = sleep_until(wake_at) => {
+                if directory.cast(DirectoryMsg::Tick).is_err() || deadline.changed().await.is_err() {
                     return;
                 }
             }
-            moved = due.changed() => if moved.is_err() { return },
+            changed = deadline.changed() => if changed.is_err() { return },
         }
     }
 }
 
-/// Asks `to` and brings the answer.
-pub(super) async fn ask(caller: Caller, ticket: u64, to: NodeId, ask: Ask, answer_to: ActorRef<DirectoryMsg>) {
-    let told = async { decode::<Told>(&caller(to.clone(), OP_DIRECTORY, encode(&ask)?, WAIT).await?) };
-    let told = told.await.inspect_err(|fault| tracing::debug!(%to, %fault, asked = ask.label(), "no answer"));
-    if answer_to.cast(DirectoryMsg::Told(ticket, told.ok())).is_err() {
-        tracing::debug!("the directory is gone");
+/// Sends a request and forwards the result to the actor.
+pub(super) async fn send_request(
+    caller: ControlCaller, request_id: u64, to: NodeId, request: DirectoryRequest, reply_to: ActorRef<DirectoryMsg>) {
+    let response = async { decode::<DirectoryResponse>(&caller(to.clone(), OP_DIRECTORY, encode(&request)?, RPC_TIMEOUT).await?) };
+    let response = response.await.inspect_err(|error| tracing::debug!(%to, %error, kind = request.label(), "directory request failed"));
+    if reply_to.cast(DirectoryMsg::Response(request_id, response.ok())).is_err() {
+        tracing::debug!("directory actor stopped; dropping response");
     }
 }
 
-/// Answers [`OP_DIRECTORY`].
-pub(super) async fn answer(
-    asked: Handle<DirectoryMsg>,
-    served: Arc<AtomicUsize>,
+/// Serves [`OP_DIRECTORY`].
+pub(super) async fn handle_request(
+    directory: Handle<DirectoryMsg>,
+    inflight: Arc<AtomicUsize>,
     from: NodeId,
     body: Bytes,
-) -> Result<Bytes, Fault> {
-    let ask: Ask = decode(&body)?;
-    if !ask.is_bounded() {
-        return Err(Fault::new(FaultKind::Invalid, "more asked for than one question may"));
+) -> Result<Bytes, RpcError> {
+    let request: DirectoryRequest = decode(&body)?;
+    if !request.is_within_limits() {
+        return Err(RpcError::new(RpcErrorKind::Invalid, "directory request exceeds the size limit"));
     }
-    metrics::counter!(Metric::DirectoryAsks.name(), "kind" => ask.label()).increment(1);
-    let _place = Place::take(&served).ok_or_else(|| Fault::new(FaultKind::Overloaded, "the directory is busy"))?;
-    let (reply, answer) = tokio::sync::oneshot::channel();
-    asked.cast(DirectoryMsg::Asked(from, ask, reply))?;
-    let unavailable = || Fault::new(FaultKind::Unavailable, "the directory gives no answer");
-    let told = timeout(WAIT, answer).await.map_err(|_| unavailable())?.map_err(|_| unavailable())?;
-    encode(&told)
+    metrics::counter!(Metric::DiscoveryRequests.name(), "kind" => request.label()).increment(1);
+    let _permit = RequestPermit::try_acquire(&inflight).ok_or_else(|| RpcError::new(RpcErrorKind::Overloaded, "the directory is busy"))?;
+    let (reply, response_rx) = tokio::sync::oneshot::channel();
+    directory.cast(DirectoryMsg::Request(from, request, reply))?;
+    let unavailable = || RpcError::new(RpcErrorKind::Unavailable, "directory actor did not respond");
+    let response = timeout(RPC_TIMEOUT, response_rx).await.map_err(|_| unavailable())?.map_err(|_| unavailable())?;
+    encode(&response)
 }
 
-/// One of the [`SERVED_MAX`] places; given back when dropped.
-struct Place(Arc<AtomicUsize>);
+/// Counts toward [`MAX_CONCURRENT_REQUESTS`] until dropped.
+struct RequestPermit(Arc<AtomicUsize>);
 
-impl Place {
-    fn take(served: &Arc<AtomicUsize>) -> Option<Self> {
-        let place = Self(served.clone());
-        (served.fetch_add(1, Ordering::Relaxed) < SERVED_MAX).then_some(place)
+impl RequestPermit {
+    fn try_acquire(inflight: &Arc<AtomicUsize>) -> Option<Self> {
+        let permit = Self(inflight.clone());
+        (inflight.fetch_add(1, Ordering::Relaxed) < MAX_CONCURRENT_REQUESTS).then_some(permit)
     }
 }
 
-impl Drop for Place {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-fn encode<T: serde::Serialize>(value: &T) -> Result<Bytes, Fault> {
-    let bytes = rmp_serde::to_vec(value).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))?;
+fn encode<T: serde::Serialize>(value: &T) -> Result<Bytes, RpcError> {
+    let bytes = rmp_serde::to_vec(value).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
     Ok(bytes.into())
 }
 
-fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
-    rmp_serde::from_slice(bytes).map_err(|error| Fault::new(FaultKind::Invalid, error.to_string()))
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
+    rmp_serde::from_slice(bytes).map_err(|error| RpcError::new(RpcErrorKind::Invalid, error.to_string()))
 }

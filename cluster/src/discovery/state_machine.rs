@@ -1,9 +1,7 @@
-//! The directory of one node without sockets and clock: members, rumours, questions and answers go in; questions, snapshots
-//! and announcements come out.
+//! I/O-free state machine of the discovery protocol.
 //!
-//! Called by the Directory actor and, on a virtual clock, by simulations. Pure: `now` is the time since some moment before
-//! the start, randomness is one seed. Bounds: one record a member, [`PULLS_MAX`](super::PULLS_MAX) pulls and one comparison
-//! at a time; effects are drained after each call.
+//! The caller supplies the time (`now`, from an arbitrary origin) and a random seed, and drains the
+//! effects after each call. At most one anti-entropy round runs at a time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,218 +14,218 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use starling_metrics::Metric;
 
-use super::DirectoryCore;
-use super::Entry;
-use super::Heard;
+use super::RecordStore;
+use super::DigestEntry;
+use super::BroadcastOutcome;
 use super::NodeRecord;
 use super::RecordDelta;
-use super::Refused;
+use super::PatchRejectReason;
 use super::Snapshot;
-use super::Stamp;
+use super::VersionStamp;
 use super::protocol;
-use super::protocol::Ask;
-use super::protocol::ENTRIES_MAX;
-use super::protocol::Told;
-use super::pull_scheduler::Pulls;
+use super::protocol::DirectoryRequest;
+use super::protocol::MAX_DIGEST_ENTRIES;
+use super::protocol::DirectoryResponse;
+use super::pull_scheduler::PullScheduler;
 use crate::membership::MemberView;
-use crate::membership::Rumour;
+use crate::membership::RecordBroadcast;
 
-/// In a cluster of more than this many nodes snapshots are published at most every [`COALESCE`].
-pub const COALESCE_FROM: usize = 256;
-/// Time between two snapshots of a large cluster.
-pub const COALESCE: Duration = Duration::from_millis(25);
-/// A newcomer's own rumour, with somebody to ask, is on its way.
-const RUMOUR_WAIT: Duration = Duration::from_millis(100);
-/// Pages of one comparison: enough for 16 thousand records that all differ.
-const PAGES_MAX: u32 = 64;
-/// A comparison that does not go on is given up after this long.
-const SYNC_MAX: Duration = Duration::from_secs(10);
+/// Clusters with more nodes than this publish at most one snapshot per [`COALESCE_INTERVAL`].
+pub const COALESCE_THRESHOLD: usize = 256;
+/// Minimum time between snapshots in a large cluster.
+pub const COALESCE_INTERVAL: Duration = Duration::from_millis(25);
+/// Time to wait for a new member's broadcast, which identifies a peer to pull from.
+const BROADCAST_GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// Enough for an anti-entropy round in which 16,000 records differ.
+const MAX_SYNC_PAGES: u32 = 64;
+/// An anti-entropy round is abandoned after this long without progress.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the engine asks its owner to do.
+/// Side effect that the state machine's owner must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DirectoryEffect {
-    /// Ask a node; [`DirectoryEngine::told`] takes the answer, or that there is none.
-    Ask {
-        /// Names the question.
-        ticket: u64,
-        /// Whom.
+    /// Send a request and pass the result to [`DirectoryStateMachine::on_response`].
+    SendRequest {
+        /// Correlates the response with this request.
+        request_id: u64,
+        /// Destination node.
         to: NodeId,
-        /// What.
-        ask: Ask,
+        /// Message to send.
+        request: DirectoryRequest,
     },
-    /// The directory has changed.
+    /// Publish a new snapshot.
     Publish(Arc<Snapshot>),
-    /// Spread the news of this node's record.
+    /// Broadcast the local record's version and optional delta.
     Announce(u64, Option<RecordDelta>),
-    /// A member is down or has left, and no new life of it is known.
+    /// Record that a member failed or left, with no newer incarnation known.
     Down(NodeId, Incarnation),
 }
 
 #[derive(Debug)]
-struct Sync {
-    ticket: u64,
+struct SyncRound {
+    request_id: u64,
     peer: NodeId,
-    since: Duration,
+    sent_at: Duration,
     buckets: Vec<u8>,
     after: Option<NodeId>,
     pages: u32,
 }
 
-/// The directory of one node.
+/// Discovery state of one node: record replicas, pending pulls and anti-entropy.
 #[derive(Debug)]
-pub struct DirectoryEngine {
-    core: DirectoryCore,
-    pulls: Pulls,
-    sync: Option<Sync>,
+pub struct DirectoryStateMachine {
+    store: RecordStore,
+    pulls: PullScheduler,
+    sync: Option<SyncRound>,
     next_sync: Duration,
-    published: Option<Duration>,
+    published_at: Option<Duration>,
     stale_snapshot: bool,
     now: Duration,
-    ticket: u64,
+    last_request_id: u64,
     rng: StdRng,
     effects: Vec<DirectoryEffect>,
 }
 
-impl DirectoryEngine {
-    /// A node that knows nobody yet.
+impl DirectoryStateMachine {
+    /// Creates a state machine with no known peers.
     #[must_use]
-    pub fn new(own: Arc<NodeRecord>, seed: u64, now: Duration) -> Self {
+    pub fn new(local_record: Arc<NodeRecord>, seed: u64, now: Duration) -> Self {
         Self {
-            core: DirectoryCore::new(own),
-            pulls: Pulls::default(),
+            store: RecordStore::new(local_record),
+            pulls: PullScheduler::default(),
             sync: None,
             next_sync: now,
-            published: None,
+            published_at: None,
             stale_snapshot: true,
             now,
-            ticket: 0,
+            last_request_id: 0,
             rng: StdRng::seed_from_u64(seed),
             effects: Vec::new(),
         }
     }
 
-    /// What is held.
+    /// Returns the record replicas.
     #[must_use]
-    pub const fn core(&self) -> &DirectoryCore {
-        &self.core
+    pub const fn store(&self) -> &RecordStore {
+        &self.store
     }
 
-    /// What is to be done since the last call.
+    /// Drains the pending effects.
     pub fn take_effects(&mut self) -> Vec<DirectoryEffect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// When [`DirectoryEngine::tick`] wants to be called next, at the latest.
+    /// Returns the deadline for the next call to [`Self::tick`].
     #[must_use]
     pub fn next_tick(&self) -> Duration {
-        let publish = self.published.filter(|_| self.stale_snapshot).map(|at| at + COALESCE);
-        let give_up = self.sync.as_ref().map(|sync| sync.since + SYNC_MAX);
-        let due = [publish, give_up, self.pulls.next()].into_iter().flatten().min();
+        let publish = self.published_at.filter(|_| self.stale_snapshot).map(|last| last + COALESCE_INTERVAL);
+        let sync_deadline = self.sync.as_ref().map(|sync| sync.sent_at + SYNC_TIMEOUT);
+        let due = [publish, sync_deadline, self.pulls.next_deadline()].into_iter().flatten().min();
         due.map_or(self.next_sync, |due| due.min(self.next_sync)).max(self.now)
     }
 
-    /// This node's own record has changed; `delta` is how, where that is little.
-    pub fn set_own(&mut self, own: Arc<NodeRecord>, delta: Option<RecordDelta>, now: Duration) {
-        let version = own.version;
-        if version == self.core.own().version {
+    /// Replaces the local record and announces its version, with `delta` if there is one.
+    pub fn set_local_record(&mut self, local_record: Arc<NodeRecord>, delta: Option<RecordDelta>, now: Duration) {
+        let version = local_record.version;
+        if version == self.store.local_record().version {
             return;
         }
-        self.core.set_own(own);
+        self.store.set_local_record(local_record);
         self.effects.push(DirectoryEffect::Announce(version, delta));
-        self.settle(now);
+        self.flush(now);
     }
 
-    /// Takes over what gossip says about members.
+    /// Applies a new gossip member list.
     pub fn set_members(&mut self, members: &BTreeMap<NodeId, MemberView>, now: Duration) {
-        let alone = self.core.others() == 0;
-        let turnover = self.core.set_members(members);
-        let wanted = self.core.wanted();
-        self.pulls.keep(|node| wanted.contains(node));
-        for (node, incarnation) in turnover.over {
+        let was_alone = self.store.num_peers() == 0;
+        let diff = self.store.set_members(members);
+        let outdated = self.store.outdated();
+        self.pulls.retain(|node| outdated.contains(node));
+        for (node, incarnation) in diff.removed {
             if !members.contains_key(&node) {
                 self.effects.push(DirectoryEffect::Down(node, incarnation));
             }
         }
-        let first = alone && !turnover.new.is_empty();
-        if first {
-            self.effects.push(DirectoryEffect::Announce(self.core.own().version, None));
+        let just_joined = was_alone && !diff.added.is_empty();
+        if just_joined {
+            self.effects.push(DirectoryEffect::Announce(self.store.local_record().version, None));
             self.next_sync = now;
         }
-        // In a small cluster and for a newcomer there is nobody to be spared.
-        let wait = if first || self.core.others() <= 16 { Duration::ZERO } else { RUMOUR_WAIT };
-        for node in turnover.new {
-            let at = now + wait + self.jitter();
-            self.pulls.want(&node, None, at);
+        // Small clusters and joining nodes do not need the delay to spread load.
+        let wait = if just_joined || self.store.num_peers() <= 16 { Duration::ZERO } else { BROADCAST_GRACE_PERIOD };
+        for node in diff.added {
+            let not_before = now + wait + self.jitter();
+            self.pulls.enqueue(&node, None, not_before);
         }
-        self.settle(now);
+        self.flush(now);
     }
 
-    /// Gossip brought news of a record.
-    pub fn hear(&mut self, rumour: &Rumour, now: Duration) {
-        if self.core.hear(rumour) == Heard::Wanted {
-            let at = now + self.jitter();
-            self.pulls.want(&rumour.node, rumour.teller.as_ref(), at);
+    /// Handles a gossiped record version.
+    pub fn on_broadcast(&mut self, broadcast: &RecordBroadcast, now: Duration) {
+        if self.store.on_broadcast(broadcast) == BroadcastOutcome::NeedsPull {
+            let not_before = now + self.jitter();
+            self.pulls.enqueue(&broadcast.node, broadcast.sender.as_ref(), not_before);
         }
-        self.settle(now);
+        self.flush(now);
     }
 
-    /// What the link layer found out about one life of a node.
+    /// Records whether the link layer can reach this incarnation of `node`.
     pub fn set_reachable(&mut self, node: &NodeId, incarnation: Incarnation, reachable: bool, now: Duration) {
-        self.core.set_reachable(node, incarnation, reachable);
-        self.settle(now);
+        self.store.set_reachable(node, incarnation, reachable);
+        self.flush(now);
     }
 
-    /// Does what is due.
+    /// Runs expired timers.
     pub fn tick(&mut self, now: Duration) {
-        if self.sync.as_ref().is_some_and(|sync| sync.since + SYNC_MAX <= now) {
+        if self.sync.as_ref().is_some_and(|sync| sync.sent_at + SYNC_TIMEOUT <= now) {
             self.sync = None;
         }
         if now >= self.next_sync {
-            self.next_sync = now + sync_every(self.core.others()).mul_f64(self.rng.random_range(0.75..1.25));
+            self.next_sync = now + sync_interval(self.store.num_peers()).mul_f64(self.rng.random_range(0.75..1.25));
             self.begin_sync(now);
         }
-        self.settle(now);
+        self.flush(now);
     }
 
-    /// Answers a question of another node.
-    pub fn answer(&mut self, from: &NodeId, ask: &Ask, now: Duration) -> Told {
-        if let Ask::Hint(entries) = ask {
-            entries.iter().take(ENTRIES_MAX).for_each(|entry| self.learn(entry, from, now));
-            self.settle(now);
+    /// Handles a request from a peer.
+    pub fn handle_request(&mut self, from: &NodeId, request: &DirectoryRequest, now: Duration) -> DirectoryResponse {
+        if let DirectoryRequest::Hint(entries) = request {
+            entries.iter().take(MAX_DIGEST_ENTRIES).for_each(|entry| self.on_remote_entry(entry, from, now));
+            self.flush(now);
         }
-        protocol::answer(&self.core, ask)
+        protocol::handle_request(&self.store, request)
     }
 
-    /// A question has its answer; `None`: it was not to be had.
-    pub fn told(&mut self, ticket: u64, told: Option<Told>, now: Duration) {
-        let of_sync = self.sync.as_ref().is_some_and(|sync| sync.ticket == ticket);
-        match told.filter(Told::is_bounded) {
-            Some(told) if of_sync => self.compare(told, now),
-            None if of_sync => self.sync = None,
-            Some(Told::Patches { served, patches }) if self.pulls.asked(ticket).is_some() => {
-                patches.into_iter().for_each(|patch| self.offer(patch));
-                self.pulls.answered(&self.core, ticket, served as usize, &mut self.rng, now);
-                metrics::counter!(Metric::DirectoryPulls.name(), "outcome" => "ok").increment(1);
+    /// Handles the result of an outgoing request; `None` means that the request failed.
+    pub fn on_response(&mut self, request_id: u64, response: Option<DirectoryResponse>, now: Duration) {
+        let is_sync_response = self.sync.as_ref().is_some_and(|sync| sync.request_id == request_id);
+        match response.filter(DirectoryResponse::is_within_limits) {
+            Some(response) if is_sync_response => self.advance_sync(response, now),
+            None if is_sync_response => self.sync = None,
+            Some(DirectoryResponse::Patches { num_processed, patches }) if self.pulls.inflight_peer(request_id).is_some() => {
+                patches.into_iter().for_each(|patch| self.apply_patch(patch));
+                self.pulls.on_response(&self.store, request_id, num_processed as usize, &mut self.rng, now);
+                metrics::counter!(Metric::DiscoveryPulls.name(), "outcome" => "ok").increment(1);
             }
             _ => {
-                if self.pulls.failed(ticket, &mut self.rng, now) {
-                    metrics::counter!(Metric::DirectoryPulls.name(), "outcome" => "failed").increment(1);
+                if self.pulls.on_failure(request_id, &mut self.rng, now) {
+                    metrics::counter!(Metric::DiscoveryPulls.name(), "outcome" => "failed").increment(1);
                 }
             }
         }
-        self.settle(now);
+        self.flush(now);
     }
 
-    fn offer(&mut self, patch: super::Patch) {
+    fn apply_patch(&mut self, patch: super::RecordPatch) {
         let node = patch.node.clone();
-        match self.core.offer(patch) {
-            Ok(_) if !self.core.wanted().contains(&node) => self.pulls.done(&node),
+        match self.store.apply_patch(patch) {
+            Ok(_) if !self.store.outdated().contains(&node) => self.pulls.remove(&node),
             Ok(_) => {}
-            Err(Refused::Gap) => self.pulls.anew(&node),
-            Err(Refused::Stale) => {
-                metrics::counter!(Metric::StaleRefused.name(), "kind" => "record").increment(1);
+            Err(PatchRejectReason::VersionGap) => self.pulls.require_full_record(&node),
+            Err(PatchRejectReason::Stale) => {
+                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "record").increment(1);
             }
-            Err(refused) => tracing::debug!(%node, %refused, "a record was not taken"),
+            Err(reason) => tracing::debug!(%node, %reason, "record patch rejected"),
         }
     }
 
@@ -235,84 +233,83 @@ impl DirectoryEngine {
         if self.sync.is_some() {
             return;
         }
-        let draw = self.rng.random_range(0..usize::MAX);
-        let Some(peer) = self.core.peer(draw).cloned() else { return };
-        let ask = Ask::Root(self.core.tally().root());
-        let ticket = self.ask(peer.clone(), ask);
-        self.sync = Some(Sync { ticket, peer, since: now, buckets: Vec::new(), after: None, pages: 0 });
+        let random_index = self.rng.random_range(0..usize::MAX);
+        let Some(peer) = self.store.pick_peer(random_index).cloned() else { return };
+        let request = DirectoryRequest::CompareRoot(self.store.digest().root());
+        let request_id = self.send_request(peer.clone(), request);
+        self.sync = Some(SyncRound { request_id, peer, sent_at: now, buckets: Vec::new(), after: None, pages: 0 });
     }
 
-    /// The next step of the comparison under way.
-    fn compare(&mut self, told: Told, now: Duration) {
+    fn advance_sync(&mut self, response: DirectoryResponse, now: Duration) {
         let Some(mut sync) = self.sync.take() else { return };
-        let go_on = match told {
-            Told::Sums(sums) if sync.pages == 0 => {
-                sync.buckets = self.core.tally().differing(&sums);
+        let should_continue = match response {
+            DirectoryResponse::BucketSums(sums) if sync.pages == 0 => {
+                sync.buckets = self.store.digest().differing_buckets(&sums);
                 !sync.buckets.is_empty()
             }
-            Told::Entries(entries, more) if sync.pages > 0 => {
-                let (newer, lacking) = protocol::compare(self.core.tally(), &sync.buckets, sync.after.as_ref(), entries.as_slice(), more);
-                newer.iter().for_each(|entry| self.learn(entry, &sync.peer, now));
-                for hint in lacking.chunks(ENTRIES_MAX) {
-                    self.ask(sync.peer.clone(), Ask::Hint(hint.to_vec()));
+            DirectoryResponse::Entries(entries, has_more) if sync.pages > 0 => {
+                let (newer_on_peer, stale_on_peer) = protocol::diff_page(self.store.digest(), &sync.buckets, sync.after.as_ref(), entries.as_slice(), has_more);
+                newer_on_peer.iter().for_each(|entry| self.on_remote_entry(entry, &sync.peer, now));
+                for hint in stale_on_peer.chunks(MAX_DIGEST_ENTRIES) {
+                    self.send_request(sync.peer.clone(), DirectoryRequest::Hint(hint.to_vec()));
                 }
                 sync.after = entries.last().map(|entry| entry.node.clone());
-                more && sync.after.is_some()
+                has_more && sync.after.is_some()
             }
             _ => false,
         };
         sync.pages += 1;
-        if go_on && sync.pages <= PAGES_MAX {
-            sync.ticket = self.ask(sync.peer.clone(), Ask::List(sync.buckets.clone(), sync.after.clone()));
-            sync.since = now;
+        if should_continue && sync.pages <= MAX_SYNC_PAGES {
+            sync.request_id = self.send_request(sync.peer.clone(), DirectoryRequest::ListVersions(sync.buckets.clone(), sync.after.clone()));
+            sync.sent_at = now;
             self.sync = Some(sync);
         }
     }
 
-    /// Another node holds this.
-    fn learn(&mut self, entry: &Entry, holder: &NodeId, now: Duration) {
-        let Stamp { incarnation, place, version, .. } = entry.stamp;
-        let rumour = Rumour { node: entry.node.clone(), incarnation, place, version, delta: None, teller: None };
-        let lives = self.core.is_process(&rumour);
-        self.core.hear(&rumour);
-        let useful = entry.stamp.whole || self.core.record(&entry.node).is_none();
-        if lives && useful && self.core.wanted().contains(&entry.node) {
-            self.pulls.want(&entry.node, Some(holder), now);
+    /// Queues a pull from `peer` if its digest entry improves on the local replica.
+    fn on_remote_entry(&mut self, entry: &DigestEntry, peer: &NodeId, now: Duration) {
+        let VersionStamp { incarnation, address_hash, version, .. } = entry.stamp;
+        let broadcast = RecordBroadcast { node: entry.node.clone(), incarnation, addr_hash: address_hash, version, delta: None, sender: None };
+        let is_current = self.store.is_current_process(&broadcast);
+        self.store.on_broadcast(&broadcast);
+        let useful = entry.stamp.is_full || self.store.record(&entry.node).is_none();
+        if is_current && useful && self.store.outdated().contains(&entry.node) {
+            self.pulls.enqueue(&entry.node, Some(peer), now);
         }
     }
 
-    fn ask(&mut self, to: NodeId, ask: Ask) -> u64 {
-        self.ticket += 1;
-        self.effects.push(DirectoryEffect::Ask { ticket: self.ticket, to, ask });
-        self.ticket
+    fn send_request(&mut self, to: NodeId, request: DirectoryRequest) -> u64 {
+        self.last_request_id += 1;
+        self.effects.push(DirectoryEffect::SendRequest { request_id: self.last_request_id, to, request });
+        self.last_request_id
     }
 
-    /// Starts the pulls that are due and publishes what has changed.
-    fn settle(&mut self, now: Duration) {
+    /// Starts due pulls and publishes a snapshot if needed.
+    fn flush(&mut self, now: Duration) {
         self.now = self.now.max(now);
-        for (ticket, to, ask) in self.pulls.plan(&self.core, &mut self.ticket, &mut self.rng, self.now) {
-            self.effects.push(DirectoryEffect::Ask { ticket, to, ask });
+        for (request_id, to, request) in self.pulls.schedule(&self.store, &mut self.last_request_id, &mut self.rng, self.now) {
+            self.effects.push(DirectoryEffect::SendRequest { request_id, to, request });
         }
-        self.stale_snapshot |= self.core.take_changed();
-        let calm = self.published.is_none_or(|at| self.now >= at + COALESCE);
-        if self.stale_snapshot && (calm || self.core.others() < COALESCE_FROM) {
+        self.stale_snapshot |= self.store.take_changed();
+        let interval_elapsed = self.published_at.is_none_or(|last| self.now >= last + COALESCE_INTERVAL);
+        if self.stale_snapshot && (interval_elapsed || self.store.num_peers() < COALESCE_THRESHOLD) {
             self.stale_snapshot = false;
-            self.published = Some(self.now);
-            self.effects.push(DirectoryEffect::Publish(Arc::new(self.core.snapshot())));
+            self.published_at = Some(self.now);
+            self.effects.push(DirectoryEffect::Publish(Arc::new(self.store.snapshot())));
         }
     }
 
-    /// The larger the cluster, the wider the askers of one record are spread: 1 ms among five, 2 s among ten thousand.
+    /// Spreads out pulls of one record: up to 1 ms with 5 peers, 2 s with 10,000.
     fn jitter(&mut self) -> Duration {
-        let widest = Duration::from_micros(200 * self.core.others() as u64).min(Duration::from_secs(2));
-        widest.mul_f64(self.rng.random_range(0.0..1.0))
+        let max_jitter = Duration::from_micros(200 * self.store.num_peers() as u64).min(Duration::from_secs(2));
+        max_jitter.mul_f64(self.rng.random_range(0.0..1.0))
     }
 }
 
-/// Period of the comparisons of a node that knows this many others.
+/// Returns the mean anti-entropy interval for a node with `num_peers` peers.
 #[must_use]
-pub fn sync_every(others: usize) -> Duration {
-    Duration::from_secs(match others {
+pub fn sync_interval(num_peers: usize) -> Duration {
+    Duration::from_secs(match num_peers {
         0..=64 => 2,
         65..=1024 => 4,
         _ => 8,

@@ -1,9 +1,7 @@
-//! What this node knows about what every node offers, and which of it is new.
+//! Stores one record replica per member and tracks which replicas are outdated.
 //!
-//! Called by [`super::DirectoryEngine`]. Pure: patches, members, rumours and link news go in; what is held, what it lacks,
-//! and the snapshot that everybody reads, come out. Bounds: one record for each member, [`super::RECORD_MAX`] bytes each.
-//! A record is kept only for the process that gossip knows now, by name, incarnation and address: a node that is down
-//! leaves nothing behind, nor does a process that has lost its name to another one.
+//! A replica belongs to the process that gossip currently identifies by node ID, incarnation and
+//! address. It is dropped when that process goes down or loses a name conflict.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -16,66 +14,65 @@ use thiserror::Error;
 use super::NodeRecord;
 use super::NodeState;
 use super::NodeView;
-use super::Patch;
+use super::RecordPatch;
 use super::Snapshot;
-use super::Stamp;
-use super::Tally;
+use super::VersionStamp;
+use super::VersionDigest;
 use super::patch::PatchError;
 use crate::membership::MemberView;
-use crate::membership::Rumour;
-use crate::membership::place;
+use crate::membership::RecordBroadcast;
+use crate::membership::address_hash;
 
-/// Why a patch was not taken.
+/// Reason why the store rejected a patch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Refused {
-    /// Gossip knows no such member, or knows that it is down.
+pub enum PatchRejectReason {
+    /// The record's owner is unknown or down.
     #[error("not a member")]
     NotMember,
-    /// It is of another life or process than the member's, or older than what is held.
+    /// The patch is from another incarnation or address, or is older than the replica.
     #[error("stale")]
     Stale,
-    /// It builds on a version that is not held here.
-    #[error("builds on a version that is not held")]
-    Gap,
-    /// Not a record, over the limit, or in the name of this node.
-    #[error("not acceptable")]
-    Unacceptable,
+    /// The replica does not match the patch's base version.
+    #[error("base version is missing")]
+    VersionGap,
+    /// The patch is malformed or oversized, or targets the local record.
+    #[error("invalid patch")]
+    Invalid,
 }
 
-/// What a rumour led to.
+/// Result of handling a record broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
-    /// Nothing that was not known, or about nobody who is a member in that life.
-    Nothing,
-    /// It brought the change itself.
+pub enum BroadcastOutcome {
+    /// The version is already known, or the process is not a current member.
+    Ignored,
+    /// The piggybacked delta was applied.
     Applied,
-    /// The record is outdated here and has to be pulled.
-    Wanted,
+    /// The replica is outdated and must be pulled.
+    NeedsPull,
 }
 
-/// One other member.
 #[derive(Debug)]
-struct Known {
+struct PeerState {
     member: MemberView,
     record: Arc<NodeRecord>,
-    /// The newest version that rumour or digest spoke of.
-    rumoured: u64,
-    /// What the links found out last: about which life, and whether it was reached.
+    /// Highest version reported by a broadcast or digest.
+    latest_version: u64,
+    /// Last report from the link layer: the incarnation and whether it was reachable.
     link: Option<(Incarnation, bool)>,
 }
 
-impl Known {
-    fn wanted(&self) -> bool {
-        self.record.version == 0 || self.record.partial || self.rumoured > self.record.version
+impl PeerState {
+    fn is_outdated(&self) -> bool {
+        self.record.version == 0 || self.record.partial || self.latest_version > self.record.version
     }
 
-    fn stamp(&self) -> Option<Stamp> {
+    fn stamp(&self) -> Option<VersionStamp> {
         (self.record.version > 0).then(|| stamp(&self.record))
     }
 
     fn view(&self) -> NodeView {
-        let lost = self.link.is_some_and(|(life, reached)| life > self.member.incarnation || !reached);
-        let state = match (self.member.suspect, lost) {
+        let unreachable = self.link.is_some_and(|(incarnation, reachable)| incarnation > self.member.incarnation || !reachable);
+        let state = match (self.member.suspect, unreachable) {
             (true, _) => NodeState::Suspect,
             (false, true) => NodeState::Unreachable,
             (false, false) => NodeState::Alive,
@@ -84,217 +81,216 @@ impl Known {
     }
 }
 
-/// The directory of one node.
+/// The local record and the replicas of all peers' records.
 #[derive(Debug)]
-pub struct DirectoryCore {
-    own: Arc<NodeRecord>,
-    others: BTreeMap<NodeId, Known>,
-    wanted: BTreeSet<NodeId>,
-    tally: Tally,
-    /// Sorted by name; always what the fields above say.
+pub struct RecordStore {
+    local_record: Arc<NodeRecord>,
+    peers: BTreeMap<NodeId, PeerState>,
+    outdated: BTreeSet<NodeId>,
+    digest: VersionDigest,
+    /// Derived from the fields above and sorted by node ID.
     views: Vec<NodeView>,
     changed: bool,
 }
 
-impl DirectoryCore {
-    /// Knows this node alone.
+impl RecordStore {
+    /// Creates a store containing only the local record.
     #[must_use]
-    pub fn new(own: Arc<NodeRecord>) -> Self {
-        let mut tally = Tally::default();
-        tally.set(&own.node, Some(stamp(&own)));
-        let views = vec![NodeView { record: own.clone(), state: NodeState::Alive }];
-        Self { own, others: BTreeMap::new(), wanted: BTreeSet::new(), tally, views, changed: true }
+    pub fn new(local_record: Arc<NodeRecord>) -> Self {
+        let mut digest = VersionDigest::default();
+        digest.set(&local_record.node, Some(stamp(&local_record)));
+        let views = vec![NodeView { record: local_record.clone(), state: NodeState::Alive }];
+        Self { local_record, peers: BTreeMap::new(), outdated: BTreeSet::new(), digest, views, changed: true }
     }
 
-    /// This node's own record has changed.
-    pub fn set_own(&mut self, own: Arc<NodeRecord>) {
-        self.tally.set(&own.node, Some(stamp(&own)));
-        self.show(NodeView { record: own.clone(), state: NodeState::Alive });
-        self.own = own;
+    /// Replaces the local record.
+    pub fn set_local_record(&mut self, local_record: Arc<NodeRecord>) {
+        self.digest.set(&local_record.node, Some(stamp(&local_record)));
+        self.upsert_view(NodeView { record: local_record.clone(), state: NodeState::Alive });
+        self.local_record = local_record;
     }
 
-    /// Takes over what gossip says: newcomers, new lives, the suspected, the down. Returns who is new in its life, and
-    /// which lives are over. A name that has moved in the same life is another process: two had claimed it.
-    pub fn set_members(&mut self, members: &BTreeMap<NodeId, MemberView>) -> Turnover {
-        let mut turnover = Turnover::default();
-        let over = |(node, known): (&NodeId, &Known)| {
-            let known = &known.member;
-            let same = |now: &MemberView| now.incarnation == known.incarnation && now.address == known.address;
+    /// Applies a gossip member list and returns the changes. A new address within one incarnation
+    /// counts as a new process: two processes had claimed the same name.
+    pub fn set_members(&mut self, members: &BTreeMap<NodeId, MemberView>) -> MembershipDiff {
+        let mut diff = MembershipDiff::default();
+        let removed_entry = |(node, peer): (&NodeId, &PeerState)| {
+            let peer = &peer.member;
+            let same = |member: &MemberView| member.incarnation == peer.incarnation && member.address == peer.address;
             let current = members.get(node).is_some_and(same);
-            (!current).then(|| (node.clone(), known.incarnation))
+            (!current).then(|| (node.clone(), peer.incarnation))
         };
-        turnover.over = self.others.iter().filter_map(over).collect();
-        for (node, _) in &turnover.over {
-            self.forget(node);
+        diff.removed = self.peers.iter().filter_map(removed_entry).collect();
+        for (node, _) in &diff.removed {
+            self.remove_peer(node);
         }
-        let own = self.own.node.clone();
-        for (node, member) in members.iter().filter(|(node, _)| **node != own) {
-            match self.others.get_mut(node) {
-                Some(known) if known.member == *member => {}
-                Some(known) => {
-                    known.member = member.clone();
-                    let view = known.view();
-                    self.show(view);
+        let local_node = self.local_record.node.clone();
+        for (node, member) in members.iter().filter(|(node, _)| **node != local_node) {
+            match self.peers.get_mut(node) {
+                Some(peer) if peer.member == *member => {}
+                Some(peer) => {
+                    peer.member = member.clone();
+                    let view = peer.view();
+                    self.upsert_view(view);
                 }
                 None => {
                     let record = Arc::new(NodeRecord::new(node.clone(), member.incarnation, member.address));
-                    let known = Known { member: member.clone(), record, rumoured: 0, link: None };
-                    self.show(known.view());
-                    self.others.insert(node.clone(), known);
-                    self.wanted.insert(node.clone());
-                    turnover.new.push(node.clone());
+                    let peer = PeerState { member: member.clone(), record, latest_version: 0, link: None };
+                    self.upsert_view(peer.view());
+                    self.peers.insert(node.clone(), peer);
+                    self.outdated.insert(node.clone());
+                    diff.added.push(node.clone());
                 }
             }
         }
-        turnover
+        diff
     }
 
-    fn forget(&mut self, node: &NodeId) {
-        self.others.remove(node);
-        self.wanted.remove(node);
-        self.tally.set(node, None);
-        if let Ok(at) = self.find(node) {
-            self.views.remove(at);
+    fn remove_peer(&mut self, node: &NodeId) {
+        self.peers.remove(node);
+        self.outdated.remove(node);
+        self.digest.set(node, None);
+        if let Ok(index) = self.view_index(node) {
+            self.views.remove(index);
             self.changed = true;
         }
     }
 
-    /// News of a version, and perhaps the change itself.
-    pub fn hear(&mut self, rumour: &Rumour) -> Heard {
-        if !self.is_process(rumour) {
-            return Heard::Nothing;
+    /// Records a gossiped version and applies its delta if possible.
+    pub fn on_broadcast(&mut self, broadcast: &RecordBroadcast) -> BroadcastOutcome {
+        if !self.is_current_process(broadcast) {
+            return BroadcastOutcome::Ignored;
         }
-        let Some(known) = self.others.get_mut(&rumour.node) else { return Heard::Nothing };
-        if rumour.version <= known.record.version {
-            return Heard::Nothing;
+        let Some(peer) = self.peers.get_mut(&broadcast.node) else { return BroadcastOutcome::Ignored };
+        if broadcast.version <= peer.record.version {
+            return BroadcastOutcome::Ignored;
         }
-        let news = rumour.version > known.rumoured;
-        known.rumoured = known.rumoured.max(rumour.version);
-        match rumour.delta.as_ref().and_then(|delta| delta.apply(&known.record, rumour.version)) {
+        let is_newer = broadcast.version > peer.latest_version;
+        peer.latest_version = peer.latest_version.max(broadcast.version);
+        match broadcast.delta.as_ref().and_then(|delta| delta.apply(&peer.record, broadcast.version)) {
             Some(record) => {
-                self.hold(record);
-                Heard::Applied
+                self.store_record(record);
+                BroadcastOutcome::Applied
             }
-            None if news => {
-                self.wanted.insert(rumour.node.clone());
-                Heard::Wanted
+            None if is_newer => {
+                self.outdated.insert(broadcast.node.clone());
+                BroadcastOutcome::NeedsPull
             }
-            None => Heard::Nothing,
+            None => BroadcastOutcome::Ignored,
         }
     }
 
-    /// Whether a rumour is about the very process that gossip knows under its name.
+    /// Returns whether the broadcast matches the member's current incarnation and address.
     #[must_use]
-    pub fn is_process(&self, rumour: &Rumour) -> bool {
-        let of =
-            |member: &MemberView| member.incarnation == rumour.incarnation && place(member.address) == rumour.place;
-        self.member(&rumour.node).is_some_and(of)
+    pub fn is_current_process(&self, broadcast: &RecordBroadcast) -> bool {
+        let same_process =
+            |member: &MemberView| member.incarnation == broadcast.incarnation && address_hash(member.address) == broadcast.addr_hash;
+        self.member(&broadcast.node).is_some_and(same_process)
     }
 
-    /// Nodes whose record is missing, not whole, or outdated.
+    /// Returns the nodes whose record is missing, partial or stale.
     #[must_use]
-    pub const fn wanted(&self) -> &BTreeSet<NodeId> {
-        &self.wanted
+    pub const fn outdated(&self) -> &BTreeSet<NodeId> {
+        &self.outdated
     }
 
-    /// Takes a patch; whether it was news.
-    pub fn offer(&mut self, patch: Patch) -> Result<bool, Refused> {
-        if patch.node == self.own.node {
-            return Err(Refused::Unacceptable);
+    /// Applies a patch and returns whether the replica changed.
+    pub fn apply_patch(&mut self, patch: RecordPatch) -> Result<bool, PatchRejectReason> {
+        if patch.node == self.local_record.node {
+            return Err(PatchRejectReason::Invalid);
         }
-        let known = self.others.get(&patch.node).ok_or(Refused::NotMember)?;
-        if patch.incarnation != known.member.incarnation || patch.address != known.member.address {
-            return Err(Refused::Stale);
+        let peer = self.peers.get(&patch.node).ok_or(PatchRejectReason::NotMember)?;
+        if patch.incarnation != peer.member.incarnation || patch.address != peer.member.address {
+            return Err(PatchRejectReason::Stale);
         }
-        let (incarnation, place) = (patch.incarnation, place(patch.address));
-        let offered = Stamp { incarnation, place, version: patch.version, whole: patch.is_whole() };
-        match known.stamp() {
-            _ if offered.version == 0 => return Err(Refused::Unacceptable),
-            Some(held) if offered.version < held.version => return Err(Refused::Stale),
-            // A newer vital part is not worth the labels and cards that are held: the whole is on its way.
-            Some(held) if offered <= held || (held.whole && !offered.whole) => return Ok(false),
+        let (incarnation, address_hash) = (patch.incarnation, address_hash(patch.address));
+        let incoming = VersionStamp { incarnation, address_hash, version: patch.version, is_full: patch.is_full() };
+        match peer.stamp() {
+            _ if incoming.version == 0 => return Err(PatchRejectReason::Invalid),
+            Some(current) if incoming.version < current.version => return Err(PatchRejectReason::Stale),
+            // Do not discard labels and cards for a newer summary; the full record will follow.
+            Some(current) if incoming <= current || (current.is_full && !incoming.is_full) => return Ok(false),
             _ => {}
         }
-        let record = patch.apply(&known.record).map_err(|error| match error {
-            PatchError::Gap => Refused::Gap,
-            PatchError::Malformed => Refused::Unacceptable,
+        let record = patch.apply(&peer.record).map_err(|error| match error {
+            PatchError::VersionGap => PatchRejectReason::VersionGap,
+            PatchError::Malformed => PatchRejectReason::Invalid,
         })?;
-        self.hold(record);
+        self.store_record(record);
         Ok(true)
     }
 
-    /// Keeps a record that is newer than the one held.
-    fn hold(&mut self, record: NodeRecord) {
+    fn store_record(&mut self, record: NodeRecord) {
         let node = record.node.clone();
-        let Some(known) = self.others.get_mut(&node) else { return };
-        known.record = Arc::new(record);
-        let (stamp, wanted, view) = (known.stamp(), known.wanted(), known.view());
-        self.tally.set(&node, stamp);
-        if !wanted {
-            self.wanted.remove(&node);
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.record = Arc::new(record);
+        let (stamp, outdated, view) = (peer.stamp(), peer.is_outdated(), peer.view());
+        self.digest.set(&node, stamp);
+        if !outdated {
+            self.outdated.remove(&node);
         }
-        self.show(view);
+        self.upsert_view(view);
     }
 
-    /// What the link layer found out about one life of a node. A node is reachable until a link to it failed, and again
-    /// once one was made; a link to a later life says that the one gossip knows is over. Returns whether that is news.
+    /// Records link reachability and returns whether the node's state changed. Nodes start out
+    /// reachable. A link to a newer incarnation marks the gossiped incarnation unreachable.
     pub fn set_reachable(&mut self, node: &NodeId, incarnation: Incarnation, reachable: bool) -> bool {
-        let Some(known) = self.others.get_mut(node) else { return false };
-        if incarnation < known.member.incarnation {
+        let Some(peer) = self.peers.get_mut(node) else { return false };
+        if incarnation < peer.member.incarnation {
             return false;
         }
-        let before = known.view();
-        known.link = Some((incarnation, reachable));
-        let view = known.view();
-        let news = view != before;
-        if news {
-            self.show(view);
+        let before = peer.view();
+        peer.link = Some((incarnation, reachable));
+        let view = peer.view();
+        let changed = view != before;
+        if changed {
+            self.upsert_view(view);
         }
-        news
+        changed
     }
 
-    /// The record held of a node, this one included; `None` until it has come.
+    /// Returns the record of a peer or this node, or `None` if it has not arrived yet.
     #[must_use]
     pub fn record(&self, node: &NodeId) -> Option<&Arc<NodeRecord>> {
-        if *node == self.own.node {
-            return Some(&self.own);
+        if *node == self.local_record.node {
+            return Some(&self.local_record);
         }
-        self.others.get(node).map(|known| &known.record).filter(|record| record.version > 0)
+        self.peers.get(node).map(|peer| &peer.record).filter(|record| record.version > 0)
     }
 
-    /// A member other than this node, as gossip sees it.
+    /// Returns the gossip state of a peer.
     #[must_use]
     pub fn member(&self, node: &NodeId) -> Option<&MemberView> {
-        self.others.get(node).map(|known| &known.member)
+        self.peers.get(node).map(|peer| &peer.member)
     }
 
-    /// How many other members there are.
+    /// Returns the number of members, excluding this node.
     #[must_use]
-    pub fn others(&self) -> usize {
-        self.others.len()
+    pub fn num_peers(&self) -> usize {
+        self.peers.len()
     }
 
-    /// A member other than this node that is neither suspect nor unreachable, by a number drawn at random. `None`: there is
-    /// none, or none near the draw.
+    /// Returns the first alive peer among the 64 members starting at `random_index`, wrapping
+    /// around.
     #[must_use]
-    pub fn peer(&self, draw: usize) -> Option<&NodeId> {
-        const NEAR: usize = 64;
+    pub fn pick_peer(&self, random_index: usize) -> Option<&NodeId> {
+        const MAX_SCAN: usize = 64;
         let count = self.views.len();
-        let alive = |view: &&NodeView| view.state == NodeState::Alive && view.record.node != self.own.node;
-        let near = (0..count.min(NEAR)).map(|step| &self.views[(draw.wrapping_add(step)) % count]);
-        near.into_iter().find(alive).map(|view| &view.record.node)
+        let alive = |view: &&NodeView| view.state == NodeState::Alive && view.record.node != self.local_record.node;
+        let candidates = (0..count.min(MAX_SCAN)).map(|step| &self.views[(random_index.wrapping_add(step)) % count]);
+        candidates.into_iter().find(alive).map(|view| &view.record.node)
     }
 
-    /// Which version of which record is held.
+    /// Returns the digest of all stored record versions.
     #[must_use]
-    pub const fn tally(&self) -> &Tally {
-        &self.tally
+    pub const fn digest(&self) -> &VersionDigest {
+        &self.digest
     }
 
-    /// This node's own record.
+    /// Returns this node's record.
     #[must_use]
-    pub const fn own(&self) -> &Arc<NodeRecord> {
-        &self.own
+    pub const fn local_record(&self) -> &Arc<NodeRecord> {
+        &self.local_record
     }
 
     /// All members, this node included, sorted by name.
@@ -303,35 +299,35 @@ impl DirectoryCore {
         Snapshot { nodes: self.views.clone() }
     }
 
-    /// Whether the snapshot has changed since this was last asked.
+    /// Returns whether the snapshot changed since the previous call.
     pub const fn take_changed(&mut self) -> bool {
         std::mem::replace(&mut self.changed, false)
     }
 
-    fn show(&mut self, view: NodeView) {
-        match self.find(&view.record.node) {
-            Ok(at) if self.views[at] == view => return,
-            Ok(at) => self.views[at] = view,
-            Err(at) => self.views.insert(at, view),
+    fn upsert_view(&mut self, view: NodeView) {
+        match self.view_index(&view.record.node) {
+            Ok(index) if self.views[index] == view => return,
+            Ok(index) => self.views[index] = view,
+            Err(index) => self.views.insert(index, view),
         }
         self.changed = true;
     }
 
-    fn find(&self, node: &NodeId) -> Result<usize, usize> {
+    fn view_index(&self, node: &NodeId) -> Result<usize, usize> {
         self.views.binary_search_by(|view| view.record.node.cmp(node))
     }
 }
 
-/// What a new member list changed.
+/// Difference between two member lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Turnover {
-    /// Members that were not there, or not in this life.
-    pub new: Vec<NodeId>,
-    /// Lives that have ended.
-    pub over: Vec<(NodeId, Incarnation)>,
+pub struct MembershipDiff {
+    /// Members that joined or were replaced by a new process.
+    pub added: Vec<NodeId>,
+    /// Incarnations that left, failed or were replaced.
+    pub removed: Vec<(NodeId, Incarnation)>,
 }
 
-pub(super) fn stamp(record: &NodeRecord) -> Stamp {
-    let (incarnation, place) = (record.incarnation, place(record.address));
-    Stamp { incarnation, place, version: record.version, whole: !record.partial }
+pub(super) fn stamp(record: &NodeRecord) -> VersionStamp {
+    let (incarnation, address_hash) = (record.incarnation, address_hash(record.address));
+    VersionStamp { incarnation, address_hash, version: record.version, is_full: !record.partial }
 }

@@ -1,8 +1,7 @@
-//! Which version of which record a node holds, in a form that two nodes compare in a few bytes.
+//! Two-level hash tree over record versions, used for anti-entropy.
 //!
-//! Called by the directory's core. Pure. Names fall into [`BUCKETS`] buckets by their hash; each bucket has the sum of
-//! the hashes of its entries, so a change costs two additions and the order of changes does not matter. Bounds: one
-//! entry for each record held.
+//! Node IDs hash into [`NUM_BUCKETS`] buckets. A bucket's checksum is the wrapping sum of its entry
+//! hashes, so updates are incremental and order-independent.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,129 +12,128 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
-/// Buckets that names are spread over.
-pub const BUCKETS: usize = 256;
+/// Number of hash buckets in a digest.
+pub const NUM_BUCKETS: usize = 256;
 
-/// How current a record is, in order: a later life beats every version, all of a version beats its vital part. Of two
-/// processes of one name in one life neither is newer: gossip knows which of them counts, and the order is only the same
-/// everywhere.
+/// Orders replicas of a record by freshness. The address hash only breaks ties deterministically
+/// between processes that share a name and incarnation; gossip decides which process is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Stamp {
-    /// In which life of its node.
+pub struct VersionStamp {
+    /// Incarnation of the record's owner.
     pub incarnation: Incarnation,
-    /// At which address, as [`crate::membership::place`] numbers it.
-    pub place: u32,
+    /// Hash of the owner's address; see [`crate::membership::place`].
+    pub address_hash: u32,
     /// The record's version.
     pub version: u64,
-    /// Not only its vital part.
-    pub whole: bool,
+    /// `false` if only the summary is stored.
+    pub is_full: bool,
 }
 
-/// One record that somebody holds.
+/// Version of one stored record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// Whose.
+pub struct DigestEntry {
+    /// Owner of the record.
     pub node: NodeId,
-    /// How current.
-    pub stamp: Stamp,
+    /// Freshness of the replica.
+    pub stamp: VersionStamp,
 }
 
-/// Sums over all records held.
+/// Per-bucket checksums of all stored record versions.
 #[derive(Debug, Clone)]
-pub struct Tally {
-    entries: Vec<BTreeMap<NodeId, Stamp>>,
+pub struct VersionDigest {
+    entries: Vec<BTreeMap<NodeId, VersionStamp>>,
     sums: Vec<u64>,
 }
 
-impl Default for Tally {
+impl Default for VersionDigest {
     fn default() -> Self {
-        Self { entries: vec![BTreeMap::new(); BUCKETS], sums: vec![0; BUCKETS] }
+        Self { entries: vec![BTreeMap::new(); NUM_BUCKETS], sums: vec![0; NUM_BUCKETS] }
     }
 }
 
-impl Tally {
-    /// The bucket of a name.
+impl VersionDigest {
+    /// Returns the bucket that `node` hashes into.
     #[must_use]
     pub fn bucket(node: &NodeId) -> u8 {
         (XxHash3_64::oneshot(node.as_str().as_bytes()) & 0xff) as u8
     }
 
-    /// A record is held in this state from now on; `None`: not any more.
-    pub fn set(&mut self, node: &NodeId, stamp: Option<Stamp>) {
+    /// Sets the stamp of `node`; `None` removes the entry.
+    pub fn set(&mut self, node: &NodeId, stamp: Option<VersionStamp>) {
         let bucket = usize::from(Self::bucket(node));
         let before = match stamp {
             Some(stamp) => self.entries[bucket].insert(node.clone(), stamp),
             None => self.entries[bucket].remove(node),
         };
-        let weight = |stamp: Option<Stamp>| stamp.map_or(0, |stamp| weight(node, stamp));
-        self.sums[bucket] = self.sums[bucket].wrapping_sub(weight(before)).wrapping_add(weight(stamp));
+        let hash = |stamp: Option<VersionStamp>| stamp.map_or(0, |stamp| entry_hash(node, stamp));
+        self.sums[bucket] = self.sums[bucket].wrapping_sub(hash(before)).wrapping_add(hash(stamp));
     }
 
-    /// One number for everything: equal on two nodes that hold the same.
+    /// Returns the root hash, which is equal on nodes that store the same versions.
     #[must_use]
     pub fn root(&self) -> u64 {
         self.sums.iter().fold(0, |root, sum| root.wrapping_add(*sum))
     }
 
-    /// The sum of each bucket.
+    /// Returns the checksum of each bucket.
     #[must_use]
     pub fn sums(&self) -> &[u64] {
         &self.sums
     }
 
-    /// The buckets whose sums differ from the other side's.
+    /// Returns the buckets whose checksums differ from `remote_sums`.
     #[must_use]
-    pub fn differing(&self, theirs: &[u64]) -> Vec<u8> {
-        (0..=u8::MAX).filter(|at| theirs.get(usize::from(*at)) != self.sums.get(usize::from(*at))).collect()
+    pub fn differing_buckets(&self, remote_sums: &[u64]) -> Vec<u8> {
+        (0..=u8::MAX).filter(|index| remote_sums.get(usize::from(*index)) != self.sums.get(usize::from(*index))).collect()
     }
 
-    /// The first `max` entries of these buckets, in order of (bucket as listed, name), from behind `after`; and whether
-    /// there are more.
+    /// Returns up to `max` entries following the cursor `after`, and whether more remain. Entries
+    /// are ordered by position in `buckets`, then by node ID.
     #[must_use]
-    pub fn entries(&self, buckets: &[u8], after: Option<&NodeId>, max: usize) -> (Vec<Entry>, bool) {
+    pub fn entries(&self, buckets: &[u8], after: Option<&NodeId>, max: usize) -> (Vec<DigestEntry>, bool) {
         let resume = after.map(|node| (Self::bucket(node), node));
-        let begin = resume.and_then(|(bucket, _)| buckets.iter().position(|at| *at == bucket)).unwrap_or(0);
-        let mut found = Vec::new();
-        for bucket in &buckets[begin..] {
+        let start = resume.and_then(|(bucket, _)| buckets.iter().position(|index| *index == bucket)).unwrap_or(0);
+        let mut page = Vec::new();
+        for bucket in &buckets[start..] {
             let from = match resume {
-                Some((at, node)) if at == *bucket => Bound::Excluded(node.clone()),
+                Some((index, node)) if index == *bucket => Bound::Excluded(node.clone()),
                 _ => Bound::Unbounded,
             };
             for (node, stamp) in self.entries[usize::from(*bucket)].range((from, Bound::Unbounded)) {
-                if found.len() == max {
-                    return (found, true);
+                if page.len() == max {
+                    return (page, true);
                 }
-                found.push(Entry { node: node.clone(), stamp: *stamp });
+                page.push(DigestEntry { node: node.clone(), stamp: *stamp });
             }
         }
-        (found, false)
+        (page, false)
     }
 
-    /// Records held.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.iter().map(BTreeMap::len).sum()
     }
 
-    /// Whether none is.
+    /// Returns whether the digest has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.iter().all(BTreeMap::is_empty)
     }
 
-    /// How current the record held is.
+    /// Returns the stamp of `node`'s record.
     #[must_use]
-    pub fn stamp(&self, node: &NodeId) -> Option<Stamp> {
+    pub fn stamp(&self, node: &NodeId) -> Option<VersionStamp> {
         self.entries[usize::from(Self::bucket(node))].get(node).copied()
     }
 }
 
-fn weight(node: &NodeId, stamp: Stamp) -> u64 {
-    let mut bytes = Vec::with_capacity(NodeId::LEN_MAX + 21);
+fn entry_hash(node: &NodeId, stamp: VersionStamp) -> u64 {
+    let mut bytes = Vec::with_capacity(NodeId::MAX_LEN + 21);
     bytes.extend_from_slice(&stamp.incarnation.0.to_le_bytes());
-    bytes.extend_from_slice(&stamp.place.to_le_bytes());
+    bytes.extend_from_slice(&stamp.address_hash.to_le_bytes());
     bytes.extend_from_slice(&stamp.version.to_le_bytes());
-    bytes.push(u8::from(stamp.whole));
+    bytes.push(u8::from(stamp.is_full));
     bytes.extend_from_slice(node.as_str().as_bytes());
     XxHash3_64::oneshot(&bytes)
 }
@@ -146,51 +144,49 @@ mod tests {
 
     use super::*;
 
-    fn name(at: usize) -> NodeId {
-        NodeId::new(&format!("n{at}")).expect("name")
+    fn name(index: usize) -> NodeId {
+        NodeId::new(&format!("n{index}")).expect("name")
     }
 
-    fn stamp(version: u64) -> Stamp {
-        Stamp { incarnation: Incarnation(1), place: 3, version, whole: version.is_multiple_of(2) }
+    fn stamp(version: u64) -> VersionStamp {
+        VersionStamp { incarnation: Incarnation(1), address_hash: 3, version, is_full: version.is_multiple_of(2) }
     }
 
     proptest! {
-        /// The same holdings give the same sums, whatever the order and detours in which they came.
         #[test]
-        fn sums_depend_on_what_is_held_and_on_nothing_else(
+        fn checksums_are_independent_of_update_order(
             steps in proptest::collection::vec((0..40usize, proptest::option::of(0..9u64)), 0..200),
         ) {
-            let mut walked = Tally::default();
-            let mut held = BTreeMap::new();
-            for (at, version) in steps {
-                walked.set(&name(at), version.map(stamp));
-                held.insert(at, version);
+            let mut incremental = VersionDigest::default();
+            let mut expected = BTreeMap::new();
+            for (index, version) in steps {
+                incremental.set(&name(index), version.map(stamp));
+                expected.insert(index, version);
             }
-            let mut direct = Tally::default();
-            for (at, version) in held.iter().rev().filter(|(_, version)| version.is_some()) {
-                direct.set(&name(*at), version.map(stamp));
+            let mut direct = VersionDigest::default();
+            for (index, version) in expected.iter().rev().filter(|(_, version)| version.is_some()) {
+                direct.set(&name(*index), version.map(stamp));
             }
-            prop_assert_eq!(walked.sums(), direct.sums());
-            prop_assert_eq!(walked.root(), direct.root());
-            prop_assert!(walked.differing(direct.sums()).is_empty());
-            prop_assert_eq!(walked.len(), held.values().flatten().count());
+            prop_assert_eq!(incremental.sums(), direct.sums());
+            prop_assert_eq!(incremental.root(), direct.root());
+            prop_assert!(incremental.differing_buckets(direct.sums()).is_empty());
+            prop_assert_eq!(incremental.len(), expected.values().flatten().count());
         }
 
-        /// Pages of any size list each entry once.
         #[test]
         fn pages_list_every_entry_once(count in 0..300usize, max in 1..50usize) {
-            let mut tally = Tally::default();
-            (0..count).for_each(|at| tally.set(&name(at), Some(stamp(at as u64))));
+            let mut digest = VersionDigest::default();
+            (0..count).for_each(|index| digest.set(&name(index), Some(stamp(index as u64))));
             let buckets: Vec<u8> = (0..=u8::MAX).collect();
             let (mut seen, mut after) = (std::collections::BTreeSet::new(), None);
             loop {
-                let (page, more) = tally.entries(&buckets, after.as_ref(), max);
-                prop_assert!(page.len() <= max && (!more || page.len() == max));
+                let (page, has_more) = digest.entries(&buckets, after.as_ref(), max);
+                prop_assert!(page.len() <= max && (!has_more || page.len() == max));
                 after = page.last().map(|entry| entry.node.clone());
                 for entry in page {
                     prop_assert!(seen.insert(entry.node));
                 }
-                if !more {
+                if !has_more {
                     break;
                 }
             }
@@ -199,13 +195,13 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_seen_in_its_bucket_alone() {
-        let mut tally = Tally::default();
-        (0..1000).for_each(|at| tally.set(&name(at), Some(stamp(1))));
-        let before = tally.clone();
-        tally.set(&name(7), Some(stamp(3)));
-        assert_eq!(tally.differing(before.sums()), [Tally::bucket(&name(7))]);
-        assert_ne!(tally.root(), before.root());
-        assert_eq!(tally.differing(&[]).len(), BUCKETS, "a short list of sums differs everywhere");
+    fn update_changes_only_its_bucket() {
+        let mut digest = VersionDigest::default();
+        (0..1000).for_each(|index| digest.set(&name(index), Some(stamp(1))));
+        let before = digest.clone();
+        digest.set(&name(7), Some(stamp(3)));
+        assert_eq!(digest.differing_buckets(before.sums()), [VersionDigest::bucket(&name(7))]);
+        assert_ne!(digest.root(), before.root());
+        assert_eq!(digest.differing_buckets(&[]).len(), NUM_BUCKETS, "missing checksums count as different");
     }
 }

@@ -1,125 +1,125 @@
-//! Which step of a roll may be made now, from what the members have told. Pure.
+//! Checks that a key rotation step will not lock out any member.
 
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use super::status::NodeRing;
-use super::status::RingView;
+use super::status::NodeKeyStatus;
+use super::status::KeyRingSummary;
 use crate::security::ClusterKey;
 use crate::security::KeyId;
 use crate::security::KeyRing;
-use crate::security::RingError;
+use crate::security::KeyRingError;
 
-/// One step of a roll.
 #[derive(Debug, Clone)]
-pub(super) enum Step {
-    /// Accept one more key.
+pub(super) enum RotationStep {
+    /// Start accepting a key.
     Add(ClusterKey),
-    /// Seal with this key.
-    Use(KeyId),
-    /// Accept this key no more.
+    /// Make a key the primary.
+    Promote(KeyId),
+    /// Stop accepting a key.
     Remove(KeyId),
 }
 
-/// Why a step was not made. Nothing has changed anywhere.
+/// A failed rotation step. The step was not applied on any node.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum RollError {
-    /// The ring does not allow it.
+pub enum RotationError {
+    /// The step is invalid for the current ring.
     #[error(transparent)]
-    Ring(#[from] RingError),
-    /// A member would be shut out.
-    #[error("{node} does not hold key {key} yet; `starling keys list` shows who does")]
-    NotHeld {
-        /// Who.
+    Ring(#[from] KeyRingError),
+    /// A member lacks the key and would be locked out.
+    #[error("{node} does not have key {key} yet; check `starling keys list`")]
+    KeyMissing {
+        /// Member that lacks the key.
         node: NodeId,
-        /// The key that would be used.
+        /// Key to promote.
         key: KeyId,
     },
-    /// A member still seals with it.
-    #[error("{node} still seals with key {key}; `starling keys use` another one first")]
-    StillUsed {
-        /// Who.
+    /// The key is still a member's primary.
+    #[error("{node} still uses key {key} as primary; promote another key with `starling keys use` first")]
+    StillPrimary {
+        /// Member that uses the key.
         node: NodeId,
-        /// The key that would be removed.
+        /// Key to remove.
         key: KeyId,
     },
-    /// A member may or may not be ready.
-    #[error("{node} does not say what it holds ({reason}); it could be shut out")]
-    Silent {
-        /// Who.
+    /// A member did not report its ring.
+    #[error("{node} did not report its keys ({reason}) and could be locked out")]
+    Unresponsive {
+        /// Member that did not respond.
         node: NodeId,
-        /// What was seen instead of an answer.
+        /// The RPC error.
         reason: String,
     },
-    /// The task that changes the ring ended early.
-    #[error("the change was not made: {0}")]
+    /// The update task panicked or was canceled.
+    #[error("failed to update key ring: {0}")]
     Failed(String),
 }
 
-impl Step {
+impl RotationStep {
     pub(super) fn key(&self) -> KeyId {
         match self {
             Self::Add(key) => key.id(),
-            Self::Use(key) | Self::Remove(key) => *key,
+            Self::Promote(key) | Self::Remove(key) => *key,
         }
     }
 
-    /// Whether all others are ready for it.
-    pub(super) fn check(&self, others: &[NodeRing]) -> Result<(), RollError> {
-        let told = others.iter().map(|other| match (&other.after, &other.fault) {
-            (Some(ring), _) => Ok((&other.node, ring)),
-            (None, reason) => Err(RollError::Silent {
-                node: other.node.clone(),
-                reason: reason.clone().unwrap_or_else(|| "no answer".to_owned()),
+    /// Checks that every peer is ready for this step.
+    pub(super) fn check(&self, peers: &[NodeKeyStatus]) -> Result<(), RotationError> {
+        let reports = peers.iter().map(|peer| match (&peer.after, &peer.error) {
+            (Some(ring), _) => Ok((&peer.node, ring)),
+            (None, reason) => Err(RotationError::Unresponsive {
+                node: peer.node.clone(),
+                reason: reason.clone().unwrap_or_else(|| "no response".to_owned()),
             }),
         });
         match *self {
-            // Who does not hold it yet is shut out by nothing; the table says who has not taken it.
+            // Adding a key cannot lock out a member.
             Self::Add(_) => Ok(()),
-            Self::Use(key) => told.into_iter().try_for_each(|told| match told? {
-                (_, ring) if ring.holds(key) => Ok(()),
-                (node, _) => Err(RollError::NotHeld { node: node.clone(), key }),
+            Self::Promote(key) => reports.into_iter().try_for_each(|report| match report? {
+                (_, ring) if ring.contains(key) => Ok(()),
+                (node, _) => Err(RotationError::KeyMissing { node: node.clone(), key }),
             }),
-            Self::Remove(key) => told.into_iter().try_for_each(|told| match told? {
-                (node, ring) if ring.primary() == Some(key) => Err(RollError::StillUsed { node: node.clone(), key }),
+            Self::Remove(key) => reports.into_iter().try_for_each(|report| match report? {
+                (node, ring) if ring.primary() == Some(key) => Err(RotationError::StillPrimary { node: node.clone(), key }),
                 _ => Ok(()),
             }),
         }
     }
 
-    /// The ring after it. `None`: it was made before, and is offered again to those that have missed it.
-    pub(super) fn apply(&self, ring: &KeyRing, others: &[NodeRing]) -> Result<Option<KeyRing>, RingError> {
-        let made = match self {
+    /// Returns the updated ring, or `None` if the step was already applied and only needs to be
+    /// pushed again.
+    pub(super) fn apply(&self, ring: &KeyRing, peers: &[NodeKeyStatus]) -> Result<Option<KeyRing>, KeyRingError> {
+        let result = match self {
             Self::Add(key) => ring.add(key.clone()),
-            Self::Use(key) => ring.promote(*key),
+            Self::Promote(key) => ring.promote(*key),
             Self::Remove(key) => ring.remove(*key),
         };
-        let held_elsewhere = |key: KeyId| {
-            let behind = |other: &NodeRing| other.after.as_ref().is_some_and(|ring| ring.holds(key));
-            others.iter().any(behind)
+        let any_peer_has = |key: KeyId| {
+            let has_key = |peer: &NodeKeyStatus| peer.after.as_ref().is_some_and(|ring| ring.contains(key));
+            peers.iter().any(has_key)
         };
-        match (made, self) {
+        match (result, self) {
             (Ok(next), _) => Ok(Some(next)),
-            (Err(RingError::Known(_) | RingError::InUse(_)), _) => Ok(None),
-            (Err(RingError::Unknown(key)), Self::Remove(_)) if held_elsewhere(key) => Ok(None),
+            (Err(KeyRingError::Duplicate(_) | KeyRingError::AlreadyPrimary(_)), _) => Ok(None),
+            (Err(KeyRingError::Unknown(key)), Self::Remove(_)) if any_peer_has(key) => Ok(None),
             (Err(error), _) => Err(error),
         }
     }
 }
 
-/// A member's row after it was offered `wanted`.
-pub(super) fn outcome(
+/// Builds a member's status after `target` was pushed to it.
+pub(super) fn node_status(
     node: NodeId,
-    wanted: &RingView,
-    before: RingView, after: RingView,
-    not_kept: Option<String>,
-) -> NodeRing {
-    let other = (after != *wanted).then(|| {
-        let how = if after.outranks(wanted) { "another change was made at the same time" } else { "it was not taken" };
-        format!("{how}: run the verb again")
+    target: &KeyRingSummary,
+    before: KeyRingSummary, after: KeyRingSummary,
+    persist_error: Option<String>,
+) -> NodeKeyStatus {
+    let mismatch = (after != *target).then(|| {
+        let cause = if after.supersedes(target) { "concurrent key ring update" } else { "key ring was not adopted" };
+        format!("{cause}: run the command again")
     });
-    let not_kept = not_kept.map(|reason| format!("in force, but not kept for its next start: {reason}"));
-    NodeRing { node, before: Some(before), after: Some(after), fault: other.or(not_kept) }
+    let persist_error = persist_error.map(|reason| format!("key ring is active but was not persisted: {reason}"));
+    NodeKeyStatus { node, before: Some(before), after: Some(after), error: mismatch.or(persist_error) }
 }
 
 #[cfg(test)]
@@ -130,60 +130,60 @@ mod tests {
         ClusterKey::from_bytes([n; 32])
     }
 
-    fn holds(name: &str, ring: &KeyRing) -> NodeRing {
-        let view = RingView::from(ring);
-        NodeRing { node: NodeId::new(name).unwrap(), before: Some(view.clone()), after: Some(view), fault: None }
+    fn status(name: &str, ring: &KeyRing) -> NodeKeyStatus {
+        let view = KeyRingSummary::from(ring);
+        NodeKeyStatus { node: NodeId::new(name).unwrap(), before: Some(view.clone()), after: Some(view), error: None }
     }
 
     #[test]
-    fn a_step_waits_for_every_member() {
+    fn promote_and_remove_require_all_members_ready() {
         let first = KeyRing::from(key(1));
         let added = first.add(key(2)).unwrap();
-        let used = added.promote(key(2).id()).unwrap();
-        let silent = NodeRing::silent(NodeId::new("c").unwrap(), "frozen".into());
-        let (one, two) = (key(1).id(), key(2).id());
-        assert!(Step::Add(key(2)).check(&[holds("b", &first), silent.clone()]).is_ok());
-        let not_held = RollError::NotHeld { node: NodeId::new("b").unwrap(), key: two };
-        assert_eq!(Step::Use(two).check(&[holds("a", &added), holds("b", &first)]), Err(not_held));
-        assert_eq!(Step::Use(two).check(&[holds("a", &added), holds("b", &used)]), Ok(()));
-        let still = RollError::StillUsed { node: NodeId::new("b").unwrap(), key: one };
-        assert_eq!(Step::Remove(one).check(&[holds("a", &used), holds("b", &added)]), Err(still));
-        assert_eq!(Step::Remove(one).check(&[holds("a", &used), holds("b", &used)]), Ok(()));
-        for step in [Step::Use(two), Step::Remove(one)] {
-            let refused = step.check(&[holds("a", &used), silent.clone()]).unwrap_err();
-            assert!(matches!(refused, RollError::Silent { .. }) && refused.to_string().contains("frozen"), "{refused}");
+        let promoted = added.promote(key(2).id()).unwrap();
+        let unresponsive = NodeKeyStatus::unresponsive(NodeId::new("c").unwrap(), "frozen".into());
+        let (old_id, new_id) = (key(1).id(), key(2).id());
+        assert!(RotationStep::Add(key(2)).check(&[status("b", &first), unresponsive.clone()]).is_ok());
+        let key_missing = RotationError::KeyMissing { node: NodeId::new("b").unwrap(), key: new_id };
+        assert_eq!(RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &first)]), Err(key_missing));
+        assert_eq!(RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &promoted)]), Ok(()));
+        let still_primary = RotationError::StillPrimary { node: NodeId::new("b").unwrap(), key: old_id };
+        assert_eq!(RotationStep::Remove(old_id).check(&[status("a", &promoted), status("b", &added)]), Err(still_primary));
+        assert_eq!(RotationStep::Remove(old_id).check(&[status("a", &promoted), status("b", &promoted)]), Ok(()));
+        for step in [RotationStep::Promote(new_id), RotationStep::Remove(old_id)] {
+            let error = step.check(&[status("a", &promoted), unresponsive.clone()]).unwrap_err();
+            assert!(matches!(error, RotationError::Unresponsive { .. }) && error.to_string().contains("frozen"), "{error}");
         }
     }
 
     #[test]
-    fn a_step_made_before_is_offered_again_and_a_slip_is_an_error() {
+    fn repeated_step_is_noop_and_invalid_step_fails() {
         let first = KeyRing::from(key(1));
-        let used = first.add(key(2)).unwrap().promote(key(2).id()).unwrap();
-        let removed = used.remove(key(1).id()).unwrap();
-        let again =
-            |step: Step, ring: &KeyRing, others: &[NodeRing]| step.apply(ring, others).map(|ring| ring.is_none());
-        assert_eq!(again(Step::Add(key(2)), &used, &[]), Ok(true));
-        assert_eq!(again(Step::Use(key(2).id()), &used, &[]), Ok(true));
-        let behind = [holds("b", &used)];
-        assert_eq!(again(Step::Remove(key(1).id()), &removed, &behind), Ok(true));
-        assert_eq!(again(Step::Remove(key(1).id()), &removed, &[]), Err(RingError::Unknown(key(1).id())));
-        assert_eq!(again(Step::Use(key(9).id()), &used, &behind), Err(RingError::Unknown(key(9).id())));
-        assert_eq!(again(Step::Remove(key(2).id()), &used, &[]), Err(RingError::Primary(key(2).id())));
-        assert_eq!(again(Step::Remove(key(1).id()), &used, &[]), Ok(false));
+        let promoted = first.add(key(2)).unwrap().promote(key(2).id()).unwrap();
+        let removed = promoted.remove(key(1).id()).unwrap();
+        let is_noop =
+            |step: RotationStep, ring: &KeyRing, peers: &[NodeKeyStatus]| step.apply(ring, peers).map(|ring| ring.is_none());
+        assert_eq!(is_noop(RotationStep::Add(key(2)), &promoted, &[]), Ok(true));
+        assert_eq!(is_noop(RotationStep::Promote(key(2).id()), &promoted, &[]), Ok(true));
+        let lagging = [status("b", &promoted)];
+        assert_eq!(is_noop(RotationStep::Remove(key(1).id()), &removed, &lagging), Ok(true));
+        assert_eq!(is_noop(RotationStep::Remove(key(1).id()), &removed, &[]), Err(KeyRingError::Unknown(key(1).id())));
+        assert_eq!(is_noop(RotationStep::Promote(key(9).id()), &promoted, &lagging), Err(KeyRingError::Unknown(key(9).id())));
+        assert_eq!(is_noop(RotationStep::Remove(key(2).id()), &promoted, &[]), Err(KeyRingError::CannotRemovePrimary(key(2).id())));
+        assert_eq!(is_noop(RotationStep::Remove(key(1).id()), &promoted, &[]), Ok(false));
     }
 
     #[test]
-    fn a_row_says_what_is_wrong() {
+    fn node_status_reports_errors() {
         let first = KeyRing::from(key(1));
-        let wanted = RingView::from(&first.add(key(2)).unwrap());
+        let target = KeyRingSummary::from(&first.add(key(2)).unwrap());
         let node = || NodeId::new("b").unwrap();
-        let row = |after: &RingView, not_kept: Option<&str>| {
-            outcome(node(), &wanted, RingView::from(&first), after.clone(), not_kept.map(str::to_owned)).fault
+        let status_error = |after: &KeyRingSummary, persist_error: Option<&str>| {
+            node_status(node(), &target, KeyRingSummary::from(&first), after.clone(), persist_error.map(str::to_owned)).error
         };
-        assert_eq!(row(&wanted, None), None);
-        assert!(row(&wanted, Some("disk full")).is_some_and(|fault| fault.contains("disk full")));
-        assert!(row(&RingView::from(&first), None).is_some_and(|fault| fault.contains("again")));
-        let later = RingView { version: 9, ..wanted.clone() };
-        assert!(row(&later, None).is_some_and(|fault| fault.contains("at the same time")));
+        assert_eq!(status_error(&target, None), None);
+        assert!(status_error(&target, Some("disk full")).is_some_and(|error| error.contains("disk full")));
+        assert!(status_error(&KeyRingSummary::from(&first), None).is_some_and(|error| error.contains("again")));
+        let later = KeyRingSummary { version: 9, ..target.clone() };
+        assert!(status_error(&later, None).is_some_and(|error| error.contains("concurrent")));
     }
 }

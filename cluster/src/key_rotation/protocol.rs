@@ -1,7 +1,6 @@
-//! One node asks another about its ring, and both end with the newer one.
+//! Key ring exchange: two nodes compare rings and adopt the newer one.
 //!
-//! Called by the roller and the keeper. The ring travels only inside TLS, between ends that have proved a key that the
-//! other one accepts. Bounds: a body is a few hundred bytes; longer ones are refused by the ring's parser.
+//! Rings are sent only over mutually authenticated TLS. The ring parser limits their size.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,140 +12,134 @@ use serde::Serialize;
 use starling_ids::NodeId;
 use tokio::task::spawn_blocking;
 
-use super::status::RingView;
-use crate::control::Caller;
-use crate::control::Ops;
+use super::status::KeyRingSummary;
+use crate::control::ControlCaller;
+use crate::control::OpRegistry;
 use crate::security::KeyRing;
-use crate::security::Keys;
+use crate::security::LiveKeyRing;
 use crate::security::SecretText;
 use crate::security::TlsError;
 use crate::transport::link::ClientError;
 use crate::transport::link::ControlClient;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// The operation.
 pub(super) const OP_EXCHANGE: &str = "keys/exchange";
-/// Longest wait for one answer.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the asker says.
 #[derive(Serialize, Deserialize)]
-struct Question {
-    /// What it holds.
-    have: RingView,
-    /// The ring itself, when the asker wants it to be taken.
+struct ExchangeRequest {
+    current: KeyRingSummary,
+    /// The serialized ring, if the sender is pushing it.
     ring: Option<SecretText>,
 }
 
-/// What the other one says.
 #[derive(Serialize, Deserialize)]
-struct Answer {
-    before: RingView,
-    after: RingView,
-    /// Its ring, when that outranks what the asker has.
+struct ExchangeResponse {
+    before: KeyRingSummary,
+    after: KeyRingSummary,
+    /// The responder's ring, if it supersedes the requester's.
     ring: Option<SecretText>,
-    /// Why its file does not hold what is in force.
-    not_kept: Option<String>,
+    /// Set if the responder adopted the ring but failed to write its key file.
+    persist_error: Option<String>,
 }
 
-/// What an exchange told of the other side.
+/// The peer's ring before and after an exchange.
 #[derive(Debug)]
-pub(super) struct Told {
-    pub(super) before: RingView,
-    pub(super) after: RingView,
-    pub(super) not_kept: Option<String>,
+pub(super) struct ExchangeOutcome {
+    pub(super) before: KeyRingSummary,
+    pub(super) after: KeyRingSummary,
+    pub(super) persist_error: Option<String>,
 }
 
-/// Answers exchanges on this node.
-pub(super) fn serve(ops: &Ops, keys: &Keys) {
+/// Registers the RPC handler.
+pub(super) fn serve(ops: &OpRegistry, keys: &LiveKeyRing) {
     let keys = keys.clone();
     ops.serve(
         OP_EXCHANGE,
         Arc::new(move |from, body| {
             let keys = keys.clone();
-            Box::pin(async move { answer(&keys, &from, &body).await })
+            Box::pin(async move { handle_request(&keys, &from, &body).await })
         }),
     );
 }
 
-async fn answer(keys: &Keys, from: &NodeId, body: &[u8]) -> Result<Bytes, Fault> {
-    let unreadable = || Fault::new(FaultKind::Invalid, "not a question about keys");
-    let question: Question = rmp_serde::from_slice(body).map_err(|_| unreadable())?;
-    let before = RingView::from(&*keys.ring());
-    let mut not_kept = None;
-    if let Some(text) = &question.ring {
-        let offered = KeyRing::parse(text.as_str()).map_err(|_| unreadable())?;
-        tracing::debug!(%from, %offered, held = %before, "a ring is offered");
-        not_kept = adopt(keys, offered).await?;
+async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Result<Bytes, RpcError> {
+    let malformed = || RpcError::new(RpcErrorKind::Invalid, "malformed key exchange request");
+    let request: ExchangeRequest = rmp_serde::from_slice(body).map_err(|_| malformed())?;
+    let before = KeyRingSummary::from(&*keys.ring());
+    let mut persist_error = None;
+    if let Some(text) = &request.ring {
+        let incoming = KeyRing::parse(text.as_str()).map_err(|_| malformed())?;
+        tracing::debug!(%from, %incoming, current = %before, "received key ring");
+        persist_error = adopt(keys, incoming).await?;
     }
     let ring = keys.ring();
-    let after = RingView::from(&*ring);
-    let newer = after.outranks(&question.have).then(|| ring.text());
-    encode(&Answer { before, after, ring: newer, not_kept })
+    let after = KeyRingSummary::from(&*ring);
+    let newer = after.supersedes(&request.current).then(|| ring.to_secret_text());
+    encode(&ExchangeResponse { before, after, ring: newer, persist_error })
 }
 
-/// Takes a ring if it outranks the one held. Why it was not kept, if it was taken and not kept.
-async fn adopt(keys: &Keys, offered: KeyRing) -> Result<Option<String>, Fault> {
+/// Adopts `incoming` if it is newer. Returns the error message if persisting it failed.
+async fn adopt(keys: &LiveKeyRing, incoming: KeyRing) -> Result<Option<String>, RpcError> {
     let keys = keys.clone();
-    let adopted = spawn_blocking(move || keys.adopt(offered)).await;
-    let adopted = adopted.map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))?;
+    let adopted = spawn_blocking(move || keys.adopt(incoming)).await;
+    let adopted = adopted.map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
     Ok(adopted.err().map(|error| error.to_string()))
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
-    let encoded = rmp_serde::to_vec_named(value).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))?;
+fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
+    let encoded = rmp_serde::to_vec_named(value).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))?;
     Ok(encoded.into())
 }
 
-/// The question of a node with these keys; `offer` to have its ring taken.
-fn question(keys: &Keys, offer: bool) -> Result<Bytes, Fault> {
+/// Includes the secret keys only if `push` is set.
+fn encode_request(keys: &LiveKeyRing, push: bool) -> Result<Bytes, RpcError> {
     let ring = keys.ring();
-    encode(&Question { have: RingView::from(&*ring), ring: offer.then(|| ring.text()) })
+    encode(&ExchangeRequest { current: KeyRingSummary::from(&*ring), ring: push.then(|| ring.to_secret_text()) })
 }
 
-/// Takes a newer ring out of an answer.
-async fn learn(keys: &Keys, answer: &[u8]) -> Result<Told, Fault> {
-    let unreadable = || Fault::new(FaultKind::Invalid, "the answer about keys does not decode");
-    let Answer { before, after, ring, not_kept } = rmp_serde::from_slice(answer).map_err(|_| unreadable())?;
+/// Decodes a response and adopts its ring if newer.
+async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<ExchangeOutcome, RpcError> {
+    let malformed = || RpcError::new(RpcErrorKind::Invalid, "malformed key exchange response");
+    let ExchangeResponse { before, after, ring, persist_error } = rmp_serde::from_slice(response).map_err(|_| malformed())?;
     if let Some(text) = ring {
-        let offered = KeyRing::parse(text.as_str()).map_err(|_| unreadable())?;
-        // What could not be kept is in the log.
-        adopt(keys, offered).await?;
+        let incoming = KeyRing::parse(text.as_str()).map_err(|_| malformed())?;
+        // Persistence errors are already logged.
+        adopt(keys, incoming).await?;
     }
-    Ok(Told { before, after, not_kept })
+    Ok(ExchangeOutcome { before, after, persist_error })
 }
 
-/// With a member, over an actor session.
-pub(super) async fn with_member(keys: &Keys, caller: &Caller, node: &NodeId, offer: bool) -> Result<Told, Fault> {
-    let answer = caller(node.clone(), OP_EXCHANGE, question(keys, offer)?, ANSWER_WITHIN).await?;
-    learn(keys, &answer).await
+/// Exchanges rings over an actor session.
+pub(super) async fn exchange_with_member(keys: &LiveKeyRing, caller: &ControlCaller, node: &NodeId, push: bool) -> Result<ExchangeOutcome, RpcError> {
+    let response = caller(node.clone(), OP_EXCHANGE, encode_request(keys, push)?, EXCHANGE_TIMEOUT).await?;
+    handle_response(keys, &response).await
 }
 
-/// With whoever listens at an address: before membership, and when gossip cannot be read. Offers the own ring if it is
-/// the newer one.
-pub(super) async fn with_address(keys: &Keys, address: SocketAddr) -> Result<Told, AddressError> {
+/// Exchanges rings over a direct connection, which works before joining and when gossip cannot be
+/// decrypted. Pushes the local ring if it is newer.
+pub(super) async fn exchange_with_address(keys: &LiveKeyRing, address: SocketAddr) -> Result<ExchangeOutcome, ExchangeError> {
     let client = ControlClient::connect(address, keys).await?;
-    let ask = async |offer| {
-        let answer = client.call(OP_EXCHANGE, question(keys, offer)?, ANSWER_WITHIN).await?;
-        learn(keys, &answer).await
+    let exchange = async |push| {
+        let response = client.call(OP_EXCHANGE, encode_request(keys, push)?, EXCHANGE_TIMEOUT).await?;
+        handle_response(keys, &response).await
     };
-    let told = ask(false).await?;
-    if RingView::from(&*keys.ring()).outranks(&told.after) { Ok(ask(true).await?) } else { Ok(told) }
+    let outcome = exchange(false).await?;
+    if KeyRingSummary::from(&*keys.ring()).supersedes(&outcome.after) { Ok(exchange(true).await?) } else { Ok(outcome) }
 }
 
-/// Why there was no exchange with an address.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AddressError {
+pub(super) enum ExchangeError {
     #[error(transparent)]
     Client(#[from] ClientError),
     #[error(transparent)]
-    Fault(#[from] Fault),
+    Rpc(#[from] RpcError),
 }
 
-impl AddressError {
-    /// The other side has said that it accepts none of our keys.
-    pub(super) fn is_refusal(&self) -> bool {
+impl ExchangeError {
+    /// Returns whether the peer accepts none of this node's keys.
+    pub(super) fn is_key_rejected(&self) -> bool {
         matches!(self, Self::Client(ClientError::Tls(TlsError::NoSharedKey(_))))
     }
 }

@@ -1,7 +1,4 @@
-//! One step of a roll, asked of this node: made here first, then offered to every member.
-//!
-//! Called by the command line's operations and by programs through [`crate::mesh::Mesh::keys`]. Bounds: one step at a
-//! time on a node; [`MEMBERS_AT_ONCE`] members at a time, [`TRIES`] tries each of [`super::protocol::ANSWER_WITHIN`].
+//! Coordinates a key rotation step: applies it locally, then pushes the ring to every member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,178 +11,177 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::protocol;
-use super::protocol::Told;
-use super::protocol::with_member;
-use super::preconditions::RollError;
-use super::preconditions::Step;
-use super::preconditions::outcome;
-use super::status::NodeRing;
-use super::status::RingView;
-use crate::control::Caller;
-use crate::control::Ops;
+use super::protocol::ExchangeOutcome;
+use super::protocol::exchange_with_member;
+use super::preconditions::RotationError;
+use super::preconditions::RotationStep;
+use super::preconditions::node_status;
+use super::status::NodeKeyStatus;
+use super::status::KeyRingSummary;
+use crate::control::ControlCaller;
+use crate::control::OpRegistry;
 use crate::record::Snapshot;
-use crate::security::Changed;
+use crate::security::KeyRingUpdate;
 use crate::security::ClusterKey;
 use crate::security::KeyId;
-use crate::security::Keys;
-use crate::error::Fault;
+use crate::security::LiveKeyRing;
+use crate::error::RpcError;
 
-const MEMBERS_AT_ONCE: usize = 32;
-const TRIES: usize = 3;
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(200);
+const MAX_CONCURRENT_EXCHANGES: usize = 32;
+const MAX_ATTEMPTS: usize = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Rolls keys. Cheap to clone; all clones take turns.
+/// Rotates cluster keys. Cheap to clone; steps are serialized across clones.
 #[derive(Clone)]
-pub struct KeyRoller(Arc<Inner>);
+pub struct KeyRotator(Arc<Inner>);
 
 struct Inner {
     node: NodeId,
-    keys: Keys,
-    caller: Caller,
+    keys: LiveKeyRing,
+    caller: ControlCaller,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    turn: Mutex<()>,
+    step_lock: Mutex<()>,
 }
 
-impl std::fmt::Debug for KeyRoller {
+impl std::fmt::Debug for KeyRotator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "KeyRoller({}, {})", self.0.node, self.0.keys.ring())
+        write!(f, "KeyRotator({}, {})", self.0.node, self.0.keys.ring())
     }
 }
 
-/// A step that was made here, and who has taken it.
+/// Per-member result of a rotation step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rolled {
-    /// The key it was about.
+pub struct RotationReport {
+    /// The key that was added, promoted or removed.
     pub key: KeyId,
-    /// Every member, this node included, by name.
-    pub nodes: Vec<NodeRing>,
+    /// All members including this node, sorted by name.
+    pub nodes: Vec<NodeKeyStatus>,
 }
 
-impl Rolled {
-    /// Members that have not taken it.
+impl RotationReport {
+    /// Returns the members that failed to adopt or persist the ring.
     #[must_use]
-    pub fn failed(&self) -> Vec<&NodeRing> {
-        self.nodes.iter().filter(|node| node.fault.is_some()).collect()
+    pub fn failed(&self) -> Vec<&NodeKeyStatus> {
+        self.nodes.iter().filter(|node| node.error.is_some()).collect()
     }
 }
 
-impl KeyRoller {
-    /// For the node of this name. Answers the exchanges of others from now on.
+impl KeyRotator {
+    /// Creates the rotator and starts serving key exchanges.
     pub(crate) fn new(
         node: NodeId,
-        keys: Keys,
-        caller: Caller, ops: &Ops,
+        keys: LiveKeyRing,
+        caller: ControlCaller, ops: &OpRegistry,
         snapshots: watch::Receiver<Arc<Snapshot>>,
     ) -> Self {
         protocol::serve(ops, &keys);
-        Self(Arc::new(Inner { node, keys, caller, snapshots, turn: Mutex::new(()) }))
+        Self(Arc::new(Inner { node, keys, caller, snapshots, step_lock: Mutex::new(()) }))
     }
 
-    /// The ring of this node.
+    /// Returns the local ring's version and key IDs.
     #[must_use]
-    pub fn ring(&self) -> RingView {
-        RingView::from(&*self.0.keys.ring())
+    pub fn ring(&self) -> KeyRingSummary {
+        KeyRingSummary::from(&*self.0.keys.ring())
     }
 
-    /// Takes a ring that came another way, as if a member had offered it. Whether it was newer.
+    /// Adopts `ring` as if a peer had pushed it. Returns whether it was newer.
     #[cfg(test)]
-    pub(super) fn take(&self, ring: crate::security::KeyRing) -> Result<bool, crate::security::KeyError> {
+    pub(super) fn adopt(&self, ring: crate::security::KeyRing) -> Result<bool, crate::security::KeyFileError> {
         self.0.keys.adopt(ring)
     }
 
-    /// What every member holds, by name. A member that does not say is listed with the reason.
-    pub async fn list(&self) -> Vec<NodeRing> {
-        let others = self.ask_others(false).await;
-        let own = self.ring();
-        self.with_own(others, own.clone(), own, None)
+    /// Lists every member's ring, sorted by name. Unresponsive members are listed with an error.
+    pub async fn list(&self) -> Vec<NodeKeyStatus> {
+        let peers = self.exchange_with_peers(false).await;
+        let local = self.ring();
+        self.with_local_status(peers, local.clone(), local, None)
     }
 
-    /// Accepts one more key everywhere; `None` makes a new one.
-    pub async fn add(&self, key: Option<ClusterKey>) -> Result<Rolled, RollError> {
-        self.step(Step::Add(key.unwrap_or_else(ClusterKey::generate))).await
+    /// Adds a key on all members. `None` generates a new key.
+    pub async fn add(&self, key: Option<ClusterKey>) -> Result<RotationReport, RotationError> {
+        self.step(RotationStep::Add(key.unwrap_or_else(ClusterKey::generate))).await
     }
 
-    /// Seals with this key everywhere, once every member holds it.
-    pub async fn promote(&self, key: KeyId) -> Result<Rolled, RollError> {
-        self.step(Step::Use(key)).await
+    /// Makes `key` the primary on all members. Every member must already have it.
+    pub async fn promote(&self, key: KeyId) -> Result<RotationReport, RotationError> {
+        self.step(RotationStep::Promote(key)).await
     }
 
-    /// Accepts this key no more, once no member seals with it. Links and sessions that were made with it are replaced.
-    pub async fn remove(&self, key: KeyId) -> Result<Rolled, RollError> {
-        self.step(Step::Remove(key)).await
+    /// Removes `key`, which must not be any member's primary. Links and sessions authenticated with
+    /// it are replaced.
+    pub async fn remove(&self, key: KeyId) -> Result<RotationReport, RotationError> {
+        self.step(RotationStep::Remove(key)).await
     }
 
-    async fn step(&self, step: Step) -> Result<Rolled, RollError> {
-        let _turn = self.0.turn.lock().await;
-        // This node may be the one that is behind: asking brings the newest ring.
-        let others = self.ask_others(false).await;
-        let next = step.apply(&self.0.keys.ring(), &others)?;
-        step.check(&others)?;
+    async fn step(&self, step: RotationStep) -> Result<RotationReport, RotationError> {
+        let _guard = self.0.step_lock.lock().await;
+        // The exchange also updates the local ring if it is stale.
+        let peers = self.exchange_with_peers(false).await;
+        let next = step.apply(&self.0.keys.ring(), &peers)?;
+        step.check(&peers)?;
         let (key, before) = (step.key(), self.ring());
-        let previous_views: BTreeMap<NodeId, RingView> =
-            others.iter().filter_map(|other| Some((other.node.clone(), other.after.clone()?))).collect();
-        let not_kept = match next {
-            Some(_) => self.change(step, others).await?.kept.err().map(|error| error.to_string()),
+        let previous_views: BTreeMap<NodeId, KeyRingSummary> =
+            peers.iter().filter_map(|peer| Some((peer.node.clone(), peer.after.clone()?))).collect();
+        let persist_error = match next {
+            Some(_) => self.apply_locally(step, peers).await?.persisted.err().map(|error| error.to_string()),
             None => None,
         };
-        let wanted = self.ring();
-        let others = self.ask_others(true).await;
-        let others = others.into_iter().map(|other| {
-            // An answer may come with the second try, from a node that has taken the ring with the first.
-            let before = previous_views.get(&other.node).cloned().or(other.before);
-            match (before, other.after) {
-                (Some(before), Some(after)) => outcome(other.node, &wanted, before, after, other.fault),
-                (before, after) => NodeRing { node: other.node, before, after, fault: other.fault },
+        let target = self.ring();
+        let peers = self.exchange_with_peers(true).await;
+        let peers = peers.into_iter().map(|peer| {
+            // After a retry, the peer's `before` may already include this step.
+            let before = previous_views.get(&peer.node).cloned().or(peer.before);
+            match (before, peer.after) {
+                (Some(before), Some(after)) => node_status(peer.node, &target, before, after, peer.error),
+                (before, after) => NodeKeyStatus { node: peer.node, before, after, error: peer.error },
             }
         });
-        Ok(Rolled { key, nodes: self.with_own(others.collect(), before, wanted, not_kept) })
+        Ok(RotationReport { key, nodes: self.with_local_status(peers.collect(), before, target, persist_error) })
     }
 
-    /// Changes the ring of this node on a thread that may block.
-    async fn change(&self, step: Step, others: Vec<NodeRing>) -> Result<Changed, RollError> {
+    async fn apply_locally(&self, step: RotationStep, peers: Vec<NodeKeyStatus>) -> Result<KeyRingUpdate, RotationError> {
         let keys = self.0.keys.clone();
-        // The ring may have changed since it was looked at; a step made meanwhile changes nothing.
-        let make =
-            move || keys.change(|ring| step.apply(ring, &others).map(|next| next.unwrap_or_else(|| ring.clone())));
-        Ok(spawn_blocking(make).await.map_err(|error| RollError::Failed(error.to_string()))??)
+        // Reapply the step under the lock, because the ring may have changed since the check.
+        let update =
+            move || keys.update(|ring| step.apply(ring, &peers).map(|next| next.unwrap_or_else(|| ring.clone())));
+        Ok(spawn_blocking(update).await.map_err(|error| RotationError::Failed(error.to_string()))??)
     }
 
-    fn with_own(
+    fn with_local_status(
         &self,
-        mut nodes: Vec<NodeRing>,
-        before: RingView, after: RingView,
-        not_kept: Option<String>,
-    ) -> Vec<NodeRing> {
-        nodes.push(outcome(self.0.node.clone(), &after.clone(), before, after, not_kept));
+        mut nodes: Vec<NodeKeyStatus>,
+        before: KeyRingSummary, after: KeyRingSummary,
+        persist_error: Option<String>,
+    ) -> Vec<NodeKeyStatus> {
+        nodes.push(node_status(self.0.node.clone(), &after.clone(), before, after, persist_error));
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
         nodes
     }
 
-    /// Every other member, each with a few tries. A `fault` beside an answer says that the ring was not kept.
-    async fn ask_others(&self, offer: bool) -> Vec<NodeRing> {
+    /// A status with both a ring and an error means that the peer failed to persist the ring.
+    async fn exchange_with_peers(&self, push: bool) -> Vec<NodeKeyStatus> {
         let snapshot = self.0.snapshots.borrow().clone();
-        let others = snapshot.nodes.iter().map(|view| view.record.node.clone()).filter(|node| *node != self.0.node);
-        let asked = others.map(|node| async move {
-            match self.ask(&node, offer).await {
-                Ok(Told { before, after, not_kept }) => {
-                    NodeRing { node, before: Some(before), after: Some(after), fault: not_kept }
+        let peers = snapshot.nodes.iter().map(|view| view.record.node.clone()).filter(|node| *node != self.0.node);
+        let exchanges = peers.map(|node| async move {
+            match self.exchange_with_retries(&node, push).await {
+                Ok(ExchangeOutcome { before, after, persist_error }) => {
+                    NodeKeyStatus { node, before: Some(before), after: Some(after), error: persist_error }
                 }
-                Err(fault) => NodeRing::silent(node, fault.to_string()),
+                Err(error) => NodeKeyStatus::unresponsive(node, error.to_string()),
             }
         });
-        let asked: Vec<_> = asked.collect();
-        futures::stream::iter(asked).buffer_unordered(MEMBERS_AT_ONCE).collect().await
+        let exchanges: Vec<_> = exchanges.collect();
+        futures::stream::iter(exchanges).buffer_unordered(MAX_CONCURRENT_EXCHANGES).collect().await
     }
 
-    async fn ask(&self, node: &NodeId, offer: bool) -> Result<Told, Fault> {
-        let mut tried = 0;
+    async fn exchange_with_retries(&self, node: &NodeId, push: bool) -> Result<ExchangeOutcome, RpcError> {
+        let mut attempts = 0;
         loop {
-            tried += 1;
-            match with_member(&self.0.keys, &self.0.caller, node, offer).await {
-                Err(fault) if tried < TRIES => {
-                    tracing::debug!(%node, %fault, "asked again about its keys");
-                    tokio::time::sleep(PAUSE).await;
+            attempts += 1;
+            match exchange_with_member(&self.0.keys, &self.0.caller, node, push).await {
+                Err(error) if attempts < MAX_ATTEMPTS => {
+                    tracing::debug!(%node, %error, "key exchange failed; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 outcome => return outcome,
             }

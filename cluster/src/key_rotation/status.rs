@@ -1,4 +1,4 @@
-//! What a node tells of its ring: ids and a version, no secret. Pure.
+//! Key ring status without secret material.
 
 use std::fmt;
 
@@ -9,69 +9,68 @@ use starling_ids::NodeId;
 use crate::security::KeyId;
 use crate::security::KeyRing;
 
-/// A ring without its secrets.
+/// Version and key IDs of a ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RingView {
-    /// Rises with each change.
+pub struct KeyRingSummary {
+    /// Incremented on every change.
     pub version: u64,
-    /// Its keys, the primary first.
+    /// Key IDs, primary first.
     pub keys: Vec<KeyId>,
 }
 
-impl From<&KeyRing> for RingView {
+impl From<&KeyRing> for KeyRingSummary {
     fn from(ring: &KeyRing) -> Self {
         Self { version: ring.version(), keys: ring.ids() }
     }
 }
 
 /// `v3 1a2b3c4d* 9f8e7d6c`: the primary is marked.
-impl fmt::Display for RingView {
+impl fmt::Display for KeyRingSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "v{}", self.version)?;
-        for (at, key) in self.keys.iter().enumerate() {
-            write!(f, " {key}{}", if at == 0 { "*" } else { "" })?;
+        for (index, key) in self.keys.iter().enumerate() {
+            write!(f, " {key}{}", if index == 0 { "*" } else { "" })?;
         }
         Ok(())
     }
 }
 
-impl RingView {
-    /// What its node seals with.
+impl KeyRingSummary {
+    /// Returns the ID of the key used for outgoing traffic.
     #[must_use]
     pub fn primary(&self) -> Option<KeyId> {
         self.keys.first().copied()
     }
 
-    /// Whether its node accepts this key.
+    /// Returns whether the ring accepts `key`.
     #[must_use]
-    pub fn holds(&self, key: KeyId) -> bool {
+    pub fn contains(&self, key: KeyId) -> bool {
         self.keys.contains(&key)
     }
 
-    /// The same rule as [`KeyRing::outranks`].
+    /// Uses the same order as [`KeyRing::supersedes`].
     #[must_use]
-    pub fn outranks(&self, other: &Self) -> bool {
+    pub fn supersedes(&self, other: &Self) -> bool {
         (self.version, &self.keys) > (other.version, &other.keys)
     }
 }
 
-/// One member in a roll.
+/// One member's key ring before and after a rotation step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeRing {
-    /// Who.
+pub struct NodeKeyStatus {
+    /// The member's ID.
     pub node: NodeId,
-    /// What it held before; `None`: it did not say.
-    pub before: Option<RingView>,
-    /// What it holds now; `None`: it did not say.
-    pub after: Option<RingView>,
-    /// Why it is not as it should be.
-    pub fault: Option<String>,
+    /// Ring before the step, if reported.
+    pub before: Option<KeyRingSummary>,
+    /// Ring after the step, if reported.
+    pub after: Option<KeyRingSummary>,
+    /// Why the member failed to report, adopt or persist the ring.
+    pub error: Option<String>,
 }
 
-impl NodeRing {
-    /// A member that gave no answer.
-    pub(super) fn silent(node: NodeId, reason: String) -> Self {
-        Self { node, before: None, after: None, fault: Some(reason) }
+impl NodeKeyStatus {
+    pub(super) fn unresponsive(node: NodeId, reason: String) -> Self {
+        Self { node, before: None, after: None, error: Some(reason) }
     }
 }
 
@@ -81,13 +80,13 @@ mod tests {
     use crate::security::ClusterKey;
 
     #[test]
-    fn a_view_shows_and_ranks_as_its_ring_does() {
+    fn summary_formats_and_orders_like_ring() {
         let (one, two) = (ClusterKey::from_bytes([1; 32]), ClusterKey::from_bytes([2; 32]));
         let ring = KeyRing::from(&one);
         let added = ring.add(two).unwrap();
-        let (old, new) = (RingView::from(&ring), RingView::from(&added));
+        let (old, new) = (KeyRingSummary::from(&ring), KeyRingSummary::from(&added));
         assert_eq!(new.to_string(), added.to_string());
-        assert!(new.outranks(&old) && !old.outranks(&new) && !new.outranks(&new));
+        assert!(new.supersedes(&old) && !old.supersedes(&new) && !new.supersedes(&new));
         assert_eq!(new.primary(), Some(one.id()));
     }
 }

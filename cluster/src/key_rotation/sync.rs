@@ -1,9 +1,8 @@
-//! The Keys actor: brings this node's ring up to date, and says so when others refuse it.
+//! Background actor that keeps the local key ring up to date.
 //!
-//! Parent: the root; no children; one task. Asks a member now and then; asks seeds while nobody is known; asks whoever
-//! gossips under a key that this node does not hold, if that is a seed or was a member.
-//! Bounds: one exchange at a time, [`AT_ONCE`] at start; [`ADDRESSES_MAX`] addresses are remembered. If it dies: it is
-//! started again; rings are still exchanged when somebody else asks.
+//! The actor exchanges rings with a random member periodically, with seeds while the node has no
+//! peers, and with any seed or past member that gossips with an unknown key. A restart loses only
+//! the timers and past member addresses; incoming exchanges are served independently.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,72 +20,66 @@ use starling_ids::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::protocol::AddressError;
-use super::protocol::Told;
-use super::protocol::with_address;
-use super::protocol::with_member;
-use crate::control::Caller;
+use super::protocol::ExchangeError;
+use super::protocol::ExchangeOutcome;
+use super::protocol::exchange_with_address;
+use super::protocol::exchange_with_member;
+use crate::control::ControlCaller;
 use crate::record::Snapshot;
 use crate::membership::Seeds;
-use crate::security::Keys;
+use crate::security::LiveKeyRing;
 use crate::supervision::ChildSpec;
 use crate::supervision::FailureSignal;
 use crate::supervision::Handle;
 use crate::supervision::Restart;
 use crate::supervision::child;
 
-/// Between two looks at who is there.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Between two exchanges with a member, on average.
-const MEMBER_EVERY: Duration = Duration::from_secs(30);
-/// Longest wait between exchanges with seeds while nobody is known.
-const SEEDS_EVERY_MAX: Duration = Duration::from_secs(16);
-/// Longest exchange with seeds at start.
-const CATCH_UP_MAX: Duration = Duration::from_secs(1);
-/// Seeds that are asked, and asked at one time at start.
-const AT_ONCE: usize = 16;
-/// Between two complaints about being refused.
-const COMPLAIN_AGAIN: Duration = Duration::from_secs(60);
-/// Addresses of members, past ones included.
-const ADDRESSES_MAX: usize = 20_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Mean interval; jittered by 50%.
+const MEMBER_SYNC_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_SEED_BACKOFF: Duration = Duration::from_secs(16);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Seeds contacted per attempt.
+const MAX_SEEDS: usize = 16;
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_KNOWN_ADDRESSES: usize = 20_000;
 
-/// What the keeper needs, for every start.
 #[derive(Clone)]
-pub(crate) struct KeeperArgs {
+pub(crate) struct KeySyncArgs {
     pub(crate) node: NodeId,
     pub(crate) address: SocketAddr,
-    pub(crate) keys: Keys,
+    pub(crate) keys: LiveKeyRing,
     pub(crate) seeds: Seeds,
-    pub(crate) caller: Caller,
+    pub(crate) caller: ControlCaller,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
 }
 
-/// Asks seeds for a newer ring before this node gossips: with an old one it could read nothing. Ends with the first
-/// answer, or when no seed answers in time.
-pub(crate) async fn catch_up(keys: &Keys, seeds: &[SocketAddr], own: SocketAddr) {
-    let others = seeds.iter().copied().filter(|seed| *seed != own).take(AT_ONCE);
-    let asked: Vec<_> = others.map(|seed| async move { (seed, with_address(keys, seed).await) }).collect();
-    let mut answers = futures::stream::iter(asked).buffer_unordered(AT_ONCE);
-    let first = async {
-        let mut refused = Refused::default();
-        while let Some((seed, outcome)) = answers.next().await {
-            if refused.note(keys, seed, &outcome) {
+/// Syncs with the seeds before gossip starts, since a stale ring cannot decrypt gossip. Returns
+/// after the first successful exchange or [`CATCH_UP_TIMEOUT`].
+pub(crate) async fn catch_up(keys: &LiveKeyRing, seeds: &[SocketAddr], local_address: SocketAddr) {
+    let remote_seeds = seeds.iter().copied().filter(|seed| *seed != local_address).take(MAX_SEEDS);
+    let exchanges: Vec<_> = remote_seeds.map(|seed| async move { (seed, exchange_with_address(keys, seed).await) }).collect();
+    let mut results = futures::stream::iter(exchanges).buffer_unordered(MAX_SEEDS);
+    let first_success = async {
+        let mut rejections = RejectionLogger::default();
+        while let Some((seed, outcome)) = results.next().await {
+            if rejections.record(keys, seed, &outcome) {
                 return;
             }
         }
     };
-    if tokio::time::timeout(CATCH_UP_MAX, first).await.is_err() {
-        tracing::debug!("no seed has told about keys yet");
+    if tokio::time::timeout(CATCH_UP_TIMEOUT, first_success).await.is_err() {
+        tracing::debug!("initial key sync with seeds timed out");
     }
 }
 
-/// When this node was told that its keys are not accepted.
+/// Rate-limits the error logged when peers reject this node's keys.
 #[derive(Default)]
-struct Refused(Option<Instant>);
+struct RejectionLogger(Option<Instant>);
 
-impl Refused {
-    /// Whether there was an answer. A refusal is logged, once in a while.
-    fn note(&mut self, keys: &Keys, from: SocketAddr, outcome: &Result<Told, AddressError>) -> bool {
+impl RejectionLogger {
+    /// Logs a failed exchange. Returns whether the exchange succeeded.
+    fn record(&mut self, keys: &LiveKeyRing, from: SocketAddr, outcome: &Result<ExchangeOutcome, ExchangeError>) -> bool {
         let error = match outcome {
             Ok(_) => {
                 self.0 = None;
@@ -94,139 +87,139 @@ impl Refused {
             }
             Err(error) => error,
         };
-        let lately = self.0.is_some_and(|when| when.elapsed() < COMPLAIN_AGAIN);
-        if error.is_refusal() && !lately {
+        let logged_recently = self.0.is_some_and(|logged_at| logged_at.elapsed() < REJECTION_LOG_INTERVAL);
+        if error.is_key_rejected() && !logged_recently {
             self.0 = Some(Instant::now());
             tracing::error!(
                 seed = %from,
                 keys = %keys.ring(),
-                "refused: the cluster there accepts none of this node's keys; copy the key file of a member here and start again"
+                "the cluster accepts none of this node's keys; copy a member's key file to this node and restart"
             );
         } else {
-            tracing::debug!(%from, %error, "no exchange of keys");
+            tracing::debug!(%from, %error, "key exchange failed");
         }
         false
     }
 }
 
-/// How to start the actor.
-pub(crate) fn keeper_child(args: KeeperArgs) -> ChildSpec {
-    child("keys", "keys", Restart::Permanent, &Handle::new(), move || (Keeper, args.clone()))
+/// Returns the supervisor spec of the key sync actor.
+pub(crate) fn key_sync_child(args: KeySyncArgs) -> ChildSpec {
+    child("keys", "keys", Restart::Permanent, &Handle::new(), move || (KeySync, args.clone()))
 }
 
-struct Keeper;
+struct KeySync;
 
-/// It has no messages; its task does the work.
-struct KeeperMsg;
+/// Placeholder: the actor only supervises its background task.
+struct KeySyncMsg;
 
-impl ractor::Message for KeeperMsg {}
+impl ractor::Message for KeySyncMsg {}
 
-impl Actor for Keeper {
-    type Msg = KeeperMsg;
+impl Actor for KeySync {
+    type Msg = KeySyncMsg;
     type State = JoinSet<()>;
-    type Arguments = KeeperArgs;
+    type Arguments = KeySyncArgs;
 
     async fn pre_start(
         &self,
-        myself: ActorRef<KeeperMsg>,
-        args: KeeperArgs,
+        myself: ActorRef<KeySyncMsg>,
+        args: KeySyncArgs,
     ) -> Result<JoinSet<()>, ActorProcessingErr> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(FailureSignal::new(&myself).monitor(Rounds::new(args).run()));
+        tasks.spawn(FailureSignal::new(&myself).monitor(KeySyncLoop::new(args).run()));
         Ok(tasks)
     }
 }
 
-struct Rounds {
-    args: KeeperArgs,
-    /// Where members are, and were.
+struct KeySyncLoop {
+    args: KeySyncArgs,
+    /// Addresses of current and past members.
     addresses: BTreeSet<SocketAddr>,
-    refused: Refused,
-    next_member: Instant,
-    next_seeds: Instant,
-    seeds_wait: Duration,
+    rejections: RejectionLogger,
+    next_member_sync: Instant,
+    next_seed_sync: Instant,
+    seed_backoff: Duration,
 }
 
-impl Rounds {
-    fn new(args: KeeperArgs) -> Self {
+impl KeySyncLoop {
+    fn new(args: KeySyncArgs) -> Self {
         let now = Instant::now();
         Self {
             args,
             addresses: BTreeSet::new(),
-            refused: Refused::default(),
-            next_member: now + MEMBER_EVERY.mul_f64(rand::random()),
-            next_seeds: now + LOOK_EVERY,
-            seeds_wait: LOOK_EVERY,
+            rejections: RejectionLogger::default(),
+            next_member_sync: now + MEMBER_SYNC_INTERVAL.mul_f64(rand::random()),
+            next_seed_sync: now + POLL_INTERVAL,
+            seed_backoff: POLL_INTERVAL,
         }
     }
 
     async fn run(mut self) {
-        let mut strangers = self.args.keys.strangers();
+        let mut unknown_key_senders = self.args.keys.unknown_key_senders();
         loop {
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => self.look().await,
-                // The keys live as long as this task.
-                Ok(()) = strangers.changed() => {
-                    let from = *strangers.borrow_and_update();
+                () = tokio::time::sleep(POLL_INTERVAL) => self.tick().await,
+                // This task keeps the sender alive, so the channel cannot close.
+                Ok(()) = unknown_key_senders.changed() => {
+                    let from = *unknown_key_senders.borrow_and_update();
                     if let Some(from) = from {
-                        self.stranger(from).await;
+                        self.on_unknown_key(from).await;
                     }
                 }
             }
         }
     }
 
-    async fn look(&mut self) {
+    async fn tick(&mut self) {
         let snapshot = self.args.snapshots.borrow().clone();
-        self.remember(&snapshot);
+        self.record_addresses(&snapshot);
         let now = Instant::now();
-        let other = snapshot.nodes.iter().map(|view| &view.record.node).filter(|node| **node != self.args.node);
-        let other = other.choose(&mut rand::rng());
-        match other {
-            Some(other) if now >= self.next_member => {
-                self.next_member = now + MEMBER_EVERY.mul_f64(rand::rng().random_range(0.5..1.5));
-                if let Err(fault) = with_member(&self.args.keys, &self.args.caller, other, false).await {
-                    tracing::debug!(%other, %fault, "no exchange of keys");
+        let peer = snapshot.nodes.iter().map(|view| &view.record.node).filter(|node| **node != self.args.node);
+        let peer = peer.choose(&mut rand::rng());
+        match peer {
+            Some(peer) if now >= self.next_member_sync => {
+                self.next_member_sync = now + MEMBER_SYNC_INTERVAL.mul_f64(rand::rng().random_range(0.5..1.5));
+                if let Err(error) = exchange_with_member(&self.args.keys, &self.args.caller, peer, false).await {
+                    tracing::debug!(%peer, %error, "key exchange failed");
                 }
             }
-            Some(_) => self.seeds_wait = LOOK_EVERY,
-            None if now >= self.next_seeds && !self.args.seeds.is_empty() => {
-                self.next_seeds = now + self.seeds_wait;
-                self.seeds_wait = (self.seeds_wait * 2).min(SEEDS_EVERY_MAX);
-                self.ask_seeds().await;
+            Some(_) => self.seed_backoff = POLL_INTERVAL,
+            None if now >= self.next_seed_sync && !self.args.seeds.is_empty() => {
+                self.next_seed_sync = now + self.seed_backoff;
+                self.seed_backoff = (self.seed_backoff * 2).min(MAX_SEED_BACKOFF);
+                self.sync_with_seeds().await;
             }
             None => {}
         }
     }
 
-    /// Alone although there are seeds: they may have a newer ring, or an older one.
-    async fn ask_seeds(&mut self) {
-        let found = self.args.seeds.resolve().await;
-        let others = found.into_iter().filter(|seed| *seed != self.args.address);
-        let chosen = others.sample(&mut rand::rng(), AT_ONCE);
+    /// A node may be isolated because its ring differs from the seeds' rings.
+    async fn sync_with_seeds(&mut self) {
+        let resolved = self.args.seeds.resolve().await;
+        let remote_seeds = resolved.into_iter().filter(|seed| *seed != self.args.address);
+        let chosen = remote_seeds.sample(&mut rand::rng(), MAX_SEEDS);
         for seed in chosen {
-            let outcome = with_address(&self.args.keys, seed).await;
-            if self.refused.note(&self.args.keys, seed, &outcome) {
+            let outcome = exchange_with_address(&self.args.keys, seed).await;
+            if self.rejections.record(&self.args.keys, seed, &outcome) {
                 return;
             }
         }
     }
 
-    /// Only known addresses are asked: anybody can make a packet that seems to come from anywhere.
-    async fn stranger(&mut self, from: SocketAddr) {
+    /// Contacts only known addresses, because UDP source addresses can be spoofed.
+    async fn on_unknown_key(&mut self, from: SocketAddr) {
         let snapshot = self.args.snapshots.borrow().clone();
-        self.remember(&snapshot);
+        self.record_addresses(&snapshot);
         let known = self.addresses.contains(&from) || self.args.seeds.resolve().await.contains(&from);
         if known {
-            let outcome = with_address(&self.args.keys, from).await;
-            self.refused.note(&self.args.keys, from, &outcome);
+            let outcome = exchange_with_address(&self.args.keys, from).await;
+            self.rejections.record(&self.args.keys, from, &outcome);
         }
-        // However many packets come, one is looked at in a while.
-        tokio::time::sleep(LOOK_EVERY / 4).await;
+        // Rate-limit exchanges triggered by packets.
+        tokio::time::sleep(POLL_INTERVAL / 4).await;
     }
 
-    fn remember(&mut self, snapshot: &Snapshot) {
-        if self.addresses.len() < ADDRESSES_MAX {
+    fn record_addresses(&mut self, snapshot: &Snapshot) {
+        if self.addresses.len() < MAX_KNOWN_ADDRESSES {
             self.addresses.extend(snapshot.nodes.iter().map(|view| view.record.address));
         }
     }

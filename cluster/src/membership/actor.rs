@@ -1,10 +1,7 @@
-//! The Membership actor: owns the gossip thread and tells the directory who is here.
+//! Membership actor: owns the gossip thread and runs its TCP probes and push/pull syncs as tasks.
 //!
-//! Owns: the thread (joined when the state is dropped), one watcher task. Parent: the node's root. Children: none.
-//! Bound: one message for each change of this node's record, each broken link and each question of an exchange;
-//! visits and exchanges run as tasks, [`TASKS_MAX`] at most.
-//! If it dies: gossip pauses for the restart; the others suspect this node, and the new thread refutes. The
-//! member list and the generation live in the arguments and are kept.
+//! Gossip pauses during a restart, and the new thread refutes any resulting suspicion. The
+//! published member list and the generation survive a restart.
 
 use std::net::SocketAddr;
 use std::net::UdpSocket;
@@ -26,34 +23,34 @@ use tokio::sync::watch;
 
 use super::Identity;
 use super::MembershipView;
-use super::Rumour;
+use super::RecordBroadcast;
 use super::Seeds;
-use super::driver::Look;
+use super::driver::TcpProbeKind;
 use super::driver::Peer;
 use super::tcp_tasks;
-use super::tcp_tasks::OP_EXCHANGE;
-use super::gossip_thread::Command;
+use super::tcp_tasks::OP_PUSH_PULL;
+use super::gossip_thread::GossipCommand;
 use super::gossip_thread::GossipThread;
-use super::gossip_thread::Observer;
+use super::gossip_thread::GossipObserver;
 use super::gossip_thread::ThreadArgs;
-use super::tcp_probe::Visit;
-use super::tcp_probe::serve_here;
-use crate::control::Caller;
-use crate::control::Ops;
+use super::tcp_probe::TcpProber;
+use super::tcp_probe::register_ping_handler;
+use crate::control::ControlCaller;
+use crate::control::OpRegistry;
 use crate::record::RecordDelta;
-use crate::security::Keys;
+use crate::security::LiveKeyRing;
 use crate::supervision::ChildSpec;
 use crate::supervision::Handle;
 use crate::supervision::Restart;
 use crate::supervision::TaskOwner;
-use crate::supervision::Unavailable;
+use crate::supervision::ActorUnavailable;
 use crate::supervision::child;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Visits and exchanges at a time: as many as the driver checks members, and a few.
-const TASKS_MAX: usize = 72;
-const LEAVE_WAIT: Duration = Duration::from_secs(2);
+/// Limit on concurrent tasks: one per liveness check, plus headroom for push/pull.
+const MAX_TASKS: usize = 72;
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Receives membership events. Methods run on the gossip thread and must not block.
 pub trait MembershipListener: Send + Sync {
@@ -61,39 +58,39 @@ pub trait MembershipListener: Send + Sync {
     fn on_members_changed(&self);
 
     /// A member broadcast a new version of its record.
-    fn on_record_broadcast(&self, broadcast: Rumour);
+    fn on_record_broadcast(&self, broadcast: RecordBroadcast);
 }
 
-/// What the Membership actor needs, for every start.
+/// Arguments of the membership actor, reused on every restart.
 #[derive(Clone)]
 pub struct MembershipArgs {
-    /// This node.
+    /// This node's name.
     pub node: NodeId,
-    /// This life of it.
+    /// This node's boot counter.
     pub incarnation: Incarnation,
-    /// What it advertises.
+    /// Advertised address.
     pub address: SocketAddr,
     /// The bound gossip socket.
     pub socket: Arc<UdpSocket>,
-    /// The keys of the cluster: gossip seals with the primary and opens with any.
-    pub keys: Keys,
-    /// The cluster's name; packets of other clusters are not authentic here.
+    /// Cluster keys. The primary key encrypts; any key decrypts.
+    pub keys: LiveKeyRing,
+    /// Cluster name. Packets from other clusters fail authentication.
     pub cluster: String,
-    /// Where to look for members.
+    /// Seeds used to join the cluster.
     pub seeds: Seeds,
-    /// Where the member list is published.
+    /// Publishes the member list.
     pub view: Arc<watch::Sender<Arc<MembershipView>>>,
-    /// Told of each change and rumour.
-    pub directory: Arc<dyn MembershipListener>,
-    /// Asks other nodes.
-    pub caller: Caller,
-    /// Finds out whether a member that does not answer gossip lives: see [`super::tcp_probe`].
-    pub visit: Visit,
-    /// Where [`OP_EXCHANGE`] is served.
-    pub ops: Ops,
+    /// Receives member changes and record broadcasts.
+    pub listener: Arc<dyn MembershipListener>,
+    /// RPC client for push/pull.
+    pub caller: ControlCaller,
+    /// Fallback probe for members that do not ack over UDP.
+    pub tcp_prober: TcpProber,
+    /// Registry for the membership RPC handlers.
+    pub ops: OpRegistry,
 }
 
-/// Talks to the Membership actor.
+/// Handle to the membership actor.
 #[derive(Debug, Clone, Default)]
 pub struct MembershipHandle {
     handle: Handle<MembershipMsg>,
@@ -101,45 +98,44 @@ pub struct MembershipHandle {
 }
 
 impl MembershipHandle {
-    /// Spreads the news that this node's record has a new version, and how it differs where that is little.
-    pub fn announce_version(&self, version: u64, delta: Option<RecordDelta>) -> Result<(), Unavailable> {
+    /// Broadcasts a new version of this node's record, with the delta if it is small.
+    pub fn announce_version(&self, version: u64, delta: Option<RecordDelta>) -> Result<(), ActorUnavailable> {
         self.handle.cast(MembershipMsg::AnnounceVersion(version, delta))
     }
 
-    /// A link to this member broke or could not be made: gossip looks at it at once. What is lost here, its next probe
-    /// finds.
-    pub fn doubt(&self, node: &NodeId, incarnation: Incarnation) {
-        if let Err(error) = self.handle.cast(MembershipMsg::Doubt(node.clone(), incarnation)) {
-            tracing::debug!(%node, %error, "nobody to tell of a broken link");
+    /// Triggers an immediate liveness check after a link to the member failed. Best effort:
+    /// periodic probes cover a lost report.
+    pub fn report_link_failure(&self, node: &NodeId, incarnation: Incarnation) {
+        if let Err(error) = self.handle.cast(MembershipMsg::LinkFailed(node.clone(), incarnation)) {
+            tracing::debug!(%node, %error, "failed to report link failure to membership actor");
         }
     }
 
-    /// Says goodbye to the cluster and ends the thread. The actor stays, silent.
-    pub async fn leave(&self) -> Result<(), Unavailable> {
-        self.handle.call(MembershipMsg::Leave, LEAVE_WAIT).await
+    /// Leaves the cluster gracefully and stops the gossip thread. The actor keeps running.
+    pub async fn leave(&self) -> Result<(), ActorUnavailable> {
+        self.handle.call(MembershipMsg::Leave, LEAVE_TIMEOUT).await
     }
 }
 
-/// How to start the actor behind `handle`.
+/// Registers the membership RPC handlers and returns the actor's child spec.
 #[must_use]
 pub fn membership_child(handle: &MembershipHandle, args: MembershipArgs) -> ChildSpec {
     let (inner, generation) = (handle.handle.clone(), handle.generation.clone());
-    let for_ops = handle.handle.clone();
-    serve_here(&args.ops, args.address);
-    args.ops.serve(OP_EXCHANGE, Arc::new(move |_from, body| Box::pin(serve(for_ops.clone(), body))));
+    let rpc_handle = handle.handle.clone();
+    register_ping_handler(&args.ops, args.address);
+    args.ops.serve(OP_PUSH_PULL, Arc::new(move |_from, body| Box::pin(forward_push_pull(rpc_handle.clone(), body))));
     child("membership", "membership", Restart::Permanent, &handle.handle, move || {
-        let start = Start { args: args.clone(), handle: inner.clone(), generation: generation.clone() };
+        let start = StartArgs { args: args.clone(), handle: inner.clone(), generation: generation.clone() };
         (Membership, start)
     })
 }
 
-/// What the actor is told.
 pub(crate) enum MembershipMsg {
     AnnounceVersion(u64, Option<RecordDelta>),
-    Doubt(NodeId, Incarnation),
-    Exchange(Peer),
-    Visit(Peer, Look),
-    Serve(Bytes, oneshot::Sender<Result<Bytes, Fault>>),
+    LinkFailed(NodeId, Incarnation),
+    PushPull(Peer),
+    TcpProbe(Peer, TcpProbeKind),
+    ServePushPull(Bytes, oneshot::Sender<Result<Bytes, RpcError>>),
     Leave(RpcReplyPort<()>),
     ThreadEnded,
 }
@@ -148,7 +144,7 @@ impl ractor::Message for MembershipMsg {}
 
 struct Membership;
 
-struct Start {
+struct StartArgs {
     args: MembershipArgs,
     handle: Handle<MembershipMsg>,
     generation: Arc<AtomicU32>,
@@ -164,13 +160,13 @@ struct State {
 impl Actor for Membership {
     type Msg = MembershipMsg;
     type State = State;
-    type Arguments = Start;
+    type Arguments = StartArgs;
 
-    async fn pre_start(&self, myself: ActorRef<MembershipMsg>, start: Start) -> Result<State, ActorProcessingErr> {
-        let Start { args, handle, generation } = start;
-        let known = generation.load(Ordering::Relaxed);
-        let identity = Identity::new(args.node.clone(), args.address, args.incarnation).in_generation(known);
-        let observer = Box::new(Relay { directory: args.directory.clone(), handle });
+    async fn pre_start(&self, myself: ActorRef<MembershipMsg>, start: StartArgs) -> Result<State, ActorProcessingErr> {
+        let StartArgs { args, handle, generation } = start;
+        let first_generation = generation.load(Ordering::Relaxed);
+        let identity = Identity::new(args.node.clone(), args.address, args.incarnation).with_generation(first_generation);
+        let observer = Box::new(EventForwarder { listener: args.listener.clone(), handle });
         let (thread, ended) = GossipThread::start(ThreadArgs {
             identity,
             generation,
@@ -181,16 +177,16 @@ impl Actor for Membership {
             view: args.view.clone(),
             observer,
         })?;
-        let tasks = TaskOwner::new(TASKS_MAX, &myself);
-        let watched = tasks.tasks().spawn(async move {
+        let tasks = TaskOwner::new(MAX_TASKS, &myself);
+        let spawned = tasks.spawner().spawn(async move {
             // Resolves with an error by design: the thread drops its end.
             let _ended = ended.await.is_err();
             if myself.cast(MembershipMsg::ThreadEnded).is_err() {
                 tracing::debug!("the gossip thread outlived its actor");
             }
         });
-        if !watched {
-            return Err("the gossip thread cannot be watched".into());
+        if !spawned {
+            return Err("failed to spawn the gossip thread watcher".into());
         }
         Ok(State { args, thread, tasks, left: false })
     }
@@ -202,116 +198,117 @@ impl Actor for Membership {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            MembershipMsg::AnnounceVersion(version, delta) => state.command(Command::AnnounceVersion(version, delta)),
-            MembershipMsg::Doubt(node, incarnation) => state.command(Command::Doubt(node, incarnation)),
-            MembershipMsg::Exchange(peer) => state.exchange(peer),
-            MembershipMsg::Visit(peer, look) => state.visit(peer, look),
-            MembershipMsg::Serve(question, reply) => state.serve(question, reply),
+            MembershipMsg::AnnounceVersion(version, delta) => state.send_command(GossipCommand::AnnounceVersion(version, delta)),
+            MembershipMsg::LinkFailed(node, incarnation) => state.send_command(GossipCommand::LinkFailed(node, incarnation)),
+            MembershipMsg::PushPull(peer) => state.spawn_push_pull(peer),
+            MembershipMsg::TcpProbe(peer, kind) => state.spawn_tcp_probe(peer, kind),
+            MembershipMsg::ServePushPull(request, reply) => state.serve_push_pull(request, reply),
             MembershipMsg::Leave(reply) => state.leave(reply).await,
-            MembershipMsg::ThreadEnded => return state.thread_ended(),
+            MembershipMsg::ThreadEnded => return state.on_thread_ended(),
         }
         Ok(())
     }
 }
 
 impl State {
-    /// A full queue means a thread that does not run; what is lost here comes again by anti-entropy.
-    fn command(&self, command: Command) {
-        let over = self.left || self.args.view.borrow().outranked.is_some();
-        if self.thread.commands().try_send(command).is_err() && !over {
-            tracing::warn!("the gossip thread takes no commands");
+    /// Drops the command if the thread is stalled and its queue is full. Anti-entropy repairs the
+    /// loss.
+    fn send_command(&self, send_command: GossipCommand) {
+        let stopped = self.left || self.args.view.borrow().name_conflict.is_some();
+        if self.thread.commands().try_send(send_command).is_err() && !stopped {
+            tracing::warn!("gossip command queue is full or closed");
         }
     }
 
-    fn exchange(&self, peer: Peer) {
+    fn spawn_push_pull(&self, peer: Peer) {
         let commands = self.thread.commands();
-        let exchange = tcp_tasks::exchange(self.args.caller.clone(), peer, commands);
-        if !self.tasks.tasks().spawn(exchange) {
-            self.command(Command::ExchangeFailed);
+        let task = tcp_tasks::run_push_pull(self.args.caller.clone(), peer, commands);
+        if !self.tasks.spawner().spawn(task) {
+            self.send_command(GossipCommand::PushPullFailed);
         }
     }
 
-    fn visit(&self, peer: Peer, look: Look) {
-        let visit = tcp_tasks::visit(self.args.visit.clone(), peer, look, self.thread.commands());
-        if !self.tasks.tasks().spawn(visit) {
-            tracing::debug!("too many visits and exchanges at once");
+    fn spawn_tcp_probe(&self, peer: Peer, kind: TcpProbeKind) {
+        let task = tcp_tasks::run_tcp_probe(self.args.tcp_prober.clone(), peer, kind, self.thread.commands());
+        if !self.tasks.spawner().spawn(task) {
+            tracing::debug!("skipping TCP probe: task limit reached");
         }
     }
 
-    /// Dropping the reply tells the asker.
-    fn serve(&self, question: Bytes, reply: oneshot::Sender<Result<Bytes, Fault>>) {
-        let (commands, own) = (self.thread.commands(), self.args.address);
-        let served = self.tasks.tasks().spawn(async move {
-            if reply.send(tcp_tasks::serve(commands, own, question).await).is_err() {
-                tracing::debug!("the asker of an exchange no longer waits");
+    /// At the task limit `reply` is dropped, which fails the request.
+    fn serve_push_pull(&self, request: Bytes, reply: oneshot::Sender<Result<Bytes, RpcError>>) {
+        let (commands, local_address) = (self.thread.commands(), self.args.address);
+        let spawned = self.tasks.spawner().spawn(async move {
+            if reply.send(tcp_tasks::serve_push_pull(commands, local_address, request).await).is_err() {
+                tracing::debug!("push/pull request was canceled");
             }
         });
-        if !served {
-            tracing::debug!("too many exchanges at once");
+        if !spawned {
+            tracing::debug!("rejecting push/pull request: task limit reached");
         }
     }
 
     async fn leave(&mut self, reply: RpcReplyPort<()>) {
         self.left = true;
-        let (said, heard) = oneshot::channel();
-        if send_in_time(&self.thread.commands(), Command::Leave(said)).await
-            && tokio::time::timeout(LEAVE_WAIT / 2, heard).await.is_err()
+        let (done_tx, done_rx) = oneshot::channel();
+        if send_with_timeout(&self.thread.commands(), GossipCommand::Leave(done_tx)).await
+            && tokio::time::timeout(LEAVE_TIMEOUT / 2, done_rx).await.is_err()
         {
-            tracing::warn!("the gossip thread did not say goodbye in time");
+            tracing::warn!("graceful leave timed out");
         }
         if reply.send(()).is_err() {
-            tracing::debug!("nobody waits for the goodbye");
+            tracing::debug!("leave request was canceled");
         }
     }
 
-    /// An end that nobody asked for is a failure of this actor, and its supervisor starts both again.
-    fn thread_ended(&self) -> Result<(), ActorProcessingErr> {
-        // Of a lost name the mesh tells its owner, who ends or begins anew.
-        let outranked = self.args.view.borrow().outranked.is_some();
+    /// Fails the actor if the thread exited unexpectedly, so that the supervisor restarts both.
+    fn on_thread_ended(&self) -> Result<(), ActorProcessingErr> {
+        // The mesh reports name conflicts to the application, which exits or restarts the node.
+        let outranked = self.args.view.borrow().name_conflict.is_some();
         if outranked || self.left { Ok(()) } else { Err("the gossip thread ended".into()) }
     }
 }
 
-async fn send_in_time(commands: &mpsc::Sender<Command>, command: Command) -> bool {
-    matches!(tokio::time::timeout(LEAVE_WAIT / 2, commands.send(command)).await, Ok(Ok(())))
+async fn send_with_timeout(commands: &mpsc::Sender<GossipCommand>, command: GossipCommand) -> bool {
+    matches!(tokio::time::timeout(LEAVE_TIMEOUT / 2, commands.send(command)).await, Ok(Ok(())))
 }
 
-/// Hands a question of an exchange to the actor, whose tasks end with it.
-async fn serve(handle: Handle<MembershipMsg>, question: Bytes) -> Result<Bytes, Fault> {
-    let (reply, answer) = oneshot::channel();
-    handle.cast(MembershipMsg::Serve(question, reply))?;
-    answer.await.map_err(|_| Fault::new(FaultKind::Unavailable, "membership is busy or was restarted"))?
+/// Serves a push/pull request through the actor, so that the task is canceled when the actor stops.
+async fn forward_push_pull(handle: Handle<MembershipMsg>, request: Bytes) -> Result<Bytes, RpcError> {
+    let (reply, response) = oneshot::channel();
+    handle.cast(MembershipMsg::ServePushPull(request, reply))?;
+    response.await.map_err(|_| RpcError::new(RpcErrorKind::Unavailable, "membership is busy or was restarted"))?
 }
 
-/// Brings news from the thread to the actors.
-struct Relay {
-    directory: Arc<dyn MembershipListener>,
+/// Forwards gossip thread events to the listener and the membership actor.
+struct EventForwarder {
+    listener: Arc<dyn MembershipListener>,
     handle: Handle<MembershipMsg>,
 }
 
-impl Observer for Relay {
-    fn members_changed(&self) {
-        self.directory.on_members_changed();
+impl GossipObserver for EventForwarder {
+    fn on_members_changed(&self) {
+        self.listener.on_members_changed();
     }
 
-    fn rumour(&self, rumour: Rumour) {
-        self.directory.on_record_broadcast(rumour);
+    fn on_record_broadcast(&self, broadcast: RecordBroadcast) {
+        self.listener.on_record_broadcast(broadcast);
     }
 
-    fn visit(&self, peer: Peer, look: Look) {
-        self.tell(MembershipMsg::Visit(peer, look));
+    fn request_tcp_probe(&self, peer: Peer, kind: TcpProbeKind) {
+        self.send(MembershipMsg::TcpProbe(peer, kind));
     }
 
-    fn exchange(&self, peer: Peer) {
-        self.tell(MembershipMsg::Exchange(peer));
+    fn request_push_pull(&self, peer: Peer) {
+        self.send(MembershipMsg::PushPull(peer));
     }
 }
 
-impl Relay {
-    /// While the actor restarts its thread is another one too.
-    fn tell(&self, message: MembershipMsg) {
+impl EventForwarder {
+    /// Dropping events during an actor restart is safe because the thread is replaced too.
+    fn send(&self, message: MembershipMsg) {
         if let Err(error) = self.handle.cast(message) {
-            tracing::debug!(%error, "gossip without an actor to tell");
+            tracing::debug!(%error, "dropping gossip event: membership actor unavailable");
         }
     }
 }

@@ -1,6 +1,4 @@
-//! The boot counter of a node: kept in its data directory, raised once for each start, never a wall clock.
-//!
-//! Called at start, before anything is sent. Bounds: one file of a few bytes, replaced as a whole.
+//! Persistent boot counter that provides the node's incarnation, independent of the wall clock.
 
 use std::fs;
 use std::fs::File;
@@ -14,57 +12,57 @@ use thiserror::Error;
 
 const FILE: &str = "incarnation";
 
-/// Why the counter could not be raised.
+/// Failure to increment the boot counter.
 #[derive(Debug, Error)]
-pub enum BootError {
+pub enum BootCounterError {
     /// The directory or the file in it cannot be read or written.
-    #[error("the boot counter {path}: {source}; the data directory must exist and be writable")]
+    #[error("failed to access boot counter {path}: {source}; the data directory must exist and be writable")]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// Underlying I/O error.
         source: io::Error,
     },
-    /// The file holds something else than a number.
-    #[error("the boot counter {path} holds {found:?}, which is not a number; write one above all earlier ones")]
-    Damaged {
-        /// The file.
+    /// The file does not contain a valid number.
+    #[error("boot counter {path} contains invalid value {found:?}; write a number higher than any previous incarnation")]
+    Corrupt {
+        /// Path of the counter file.
         path: PathBuf,
-        /// The first characters of it.
+        /// First 40 characters of the file.
         found: String,
     },
 }
 
-/// Raises the counter in `data_dir`, creating both if need be, and returns the new value, at least 1.
-pub fn next(data_dir: &Path) -> Result<Incarnation, BootError> {
+/// Increments the counter in `data_dir`, creating both if needed. The first value is 1.
+pub fn increment(data_dir: &Path) -> Result<Incarnation, BootCounterError> {
     raise_above(data_dir, Incarnation(0))
 }
 
 /// Raises the counter above its stored value and above `floor`, for a node whose counter was lost.
-pub fn raise_above(data_dir: &Path, floor: Incarnation) -> Result<Incarnation, BootError> {
+pub fn raise_above(data_dir: &Path, floor: Incarnation) -> Result<Incarnation, BootCounterError> {
     let path = data_dir.join(FILE);
-    fs::create_dir_all(data_dir).map_err(|source| BootError::Io { path: data_dir.into(), source })?;
+    fs::create_dir_all(data_dir).map_err(|source| BootCounterError::Io { path: data_dir.into(), source })?;
     let stored = read(&path)?;
     let raised = Incarnation(stored.0.max(floor.0) + 1);
-    write(data_dir, &path, raised).map_err(|source| BootError::Io { path, source })?;
+    write(data_dir, &path, raised).map_err(|source| BootCounterError::Io { path, source })?;
     Ok(raised)
 }
 
-fn read(path: &Path) -> Result<Incarnation, BootError> {
+fn read(path: &Path) -> Result<Incarnation, BootCounterError> {
     let text = match fs::read(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Incarnation(0)),
-        Err(source) => return Err(BootError::Io { path: path.into(), source }),
+        Err(source) => return Err(BootCounterError::Io { path: path.into(), source }),
     };
     let text = String::from_utf8_lossy(&text);
-    // The highest number is left unused so that one can always be added.
+    // Reject `u64::MAX` so that incrementing cannot overflow.
     match text.trim().parse::<u64>() {
         Ok(value) if value < u64::MAX => Ok(Incarnation(value)),
-        _ => Err(BootError::Damaged { path: path.into(), found: text.chars().take(40).collect() }),
+        _ => Err(BootCounterError::Corrupt { path: path.into(), found: text.chars().take(40).collect() }),
     }
 }
 
-/// The old value or the new one is on disk at any moment, and the new one when this returns.
+/// Replaces the counter atomically and durably.
 fn write(data_dir: &Path, path: &Path, value: Incarnation) -> io::Result<()> {
     let staged = data_dir.join(format!("{FILE}.new"));
     let mut file = File::create(&staged)?;
@@ -79,38 +77,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mem_17_each_start_is_higher_whatever_the_clock_says() {
+    fn increments_regardless_of_wall_clock() {
         let dir = tempfile::tempdir().expect("dir");
         let data = dir.path().join("deep/er");
-        assert_eq!(next(&data).expect("boots"), Incarnation(1));
-        assert_eq!(next(&data).expect("boots"), Incarnation(2));
+        assert_eq!(increment(&data).expect("boots"), Incarnation(1));
+        assert_eq!(increment(&data).expect("boots"), Incarnation(2));
         let ancient = std::time::SystemTime::UNIX_EPOCH;
         File::open(data.join(FILE)).expect("file").set_modified(ancient).expect("sets");
-        assert_eq!(next(&data).expect("boots"), Incarnation(3));
+        assert_eq!(increment(&data).expect("boots"), Incarnation(3));
     }
 
     #[test]
-    fn a_lost_counter_starts_above_what_the_cluster_remembers() {
+    fn raise_above_exceeds_floor_and_stored_value() {
         let dir = tempfile::tempdir().expect("dir");
         assert_eq!(raise_above(dir.path(), Incarnation(7)).expect("boots"), Incarnation(8));
         assert_eq!(raise_above(dir.path(), Incarnation(3)).expect("boots"), Incarnation(9));
     }
 
     #[test]
-    fn a_damaged_counter_is_an_error_that_names_the_file() {
+    fn corrupt_counter_error_names_the_file() {
         let dir = tempfile::tempdir().expect("dir");
         for bad in ["", "x", "-1", "18446744073709551615"] {
             fs::write(dir.path().join(FILE), bad).expect("writes");
-            let error = next(dir.path()).expect_err("refuses");
+            let error = increment(dir.path()).expect_err("refuses");
             assert!(error.to_string().contains("incarnation"), "{error}");
         }
     }
 
     #[test]
-    fn a_half_written_counter_of_a_crashed_start_is_not_read() {
+    fn ignores_partially_written_counter() {
         let dir = tempfile::tempdir().expect("dir");
-        assert_eq!(next(dir.path()).expect("boots"), Incarnation(1));
+        assert_eq!(increment(dir.path()).expect("boots"), Incarnation(1));
         fs::write(dir.path().join("incarnation.new"), "99").expect("writes");
-        assert_eq!(next(dir.path()).expect("boots"), Incarnation(2));
+        assert_eq!(increment(dir.path()).expect("boots"), Incarnation(2));
     }
 }

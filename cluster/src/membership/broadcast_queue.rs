@@ -1,8 +1,8 @@
-//! Which news about members goes into the next packet, and when each has been told often enough.
+//! Transmit-limited queue of member updates to piggyback on outgoing packets.
 //!
-//! Called by the driver for each packet that foca sends. foca has such a queue too, but it looks through all of it for
-//! each packet and cannot tell a death from a join. Pure. Bounds: [`NEWS_MAX`] items; the one told most often
-//! makes way. Deaths, suspicions and refutations go before joins.
+//! Replaces foca's queue, which is scanned in full for every packet and has no priorities. Down
+//! reports, suspicions and refutations are sent before joins. A full queue evicts the most
+//! transmitted update, joins first.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -14,131 +14,129 @@ use foca::State;
 
 use super::Identity;
 
-/// Items that wait. A mass join of more than this is left to the exchange of states.
-const NEWS_MAX: usize = 4096;
-/// Items in a row that do not fit before a packet counts as full: lengths differ by the length of names.
-const MISSES_MAX: usize = 3;
+/// Queue capacity. Push/pull covers larger mass joins.
+const MAX_BROADCASTS: usize = 4096;
+/// Updates vary in size, so a packet counts as full only after this many did not fit.
+const MAX_MISSES: usize = 3;
 
 #[derive(Debug)]
-struct Item {
+struct Broadcast {
     bytes: Box<[u8]>,
-    /// That somebody is down or suspected.
-    accuses: bool,
+    /// Whether the update marks a member suspect or down.
+    is_failure_report: bool,
     limit: u8,
-    stamp: u32,
+    seq: u32,
 }
 
-/// News of one urgency, by how often it was told: what was told least goes first.
+/// Updates of one priority, bucketed by transmit count. The least transmitted are sent first.
 #[derive(Debug, Default)]
-struct Lane {
-    by_told: Vec<VecDeque<(u64, u32)>>,
+struct TransmitQueue {
+    by_transmits: Vec<VecDeque<(u64, u32)>>,
 }
 
-/// What is still to be told.
+/// Pending updates, at most one per member.
 #[derive(Debug, Default)]
-pub(super) struct News {
-    items: HashMap<u64, Item>,
-    urgent: Lane,
-    joins: Lane,
-    stamp: u32,
+pub(super) struct BroadcastQueue {
+    items: HashMap<u64, Broadcast>,
+    urgent: TransmitQueue,
+    joins: TransmitQueue,
+    seq: u32,
 }
 
-impl News {
-    /// How many items wait.
+impl BroadcastQueue {
     pub(super) fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// Tells this `limit` times; it takes the place of older news about the same name.
+    /// Queues an update for `limit` transmissions, replacing any earlier update for the member.
     pub(super) fn add(&mut self, member: &Member<Identity>, limit: u8) {
         let mut bytes = Vec::with_capacity(48);
         if let Err(error) = PostcardCodec.encode_member(member, &mut bytes) {
-            tracing::error!(%error, "news about a member does not encode");
+            tracing::error!(%error, "failed to encode member update");
             return;
         }
-        self.make_room();
-        self.stamp = self.stamp.wrapping_add(1);
-        let (key, stamp) = (member.id().key(), self.stamp);
+        self.evict_if_full();
+        self.seq = self.seq.wrapping_add(1);
+        let (key, seq) = (member.id().key(), self.seq);
         let urgent = member.state() != State::Alive || member.incarnation() > 0;
-        let accuses = member.state() != State::Alive;
-        self.items.insert(key, Item { bytes: bytes.into(), accuses, limit, stamp });
-        let lane = if urgent { &mut self.urgent } else { &mut self.joins };
-        lane.push(0, (key, stamp));
+        let is_failure_report = member.state() != State::Alive;
+        self.items.insert(key, Broadcast { bytes: bytes.into(), is_failure_report, limit, seq });
+        let queue = if urgent { &mut self.urgent } else { &mut self.joins };
+        queue.push(0, (key, seq));
     }
 
-    /// Forgets what waits about a name.
     pub(super) fn remove(&mut self, key: u64) {
         self.items.remove(&key);
     }
 
-    /// Forgets who is said to be down or suspected.
-    pub(super) fn forget_accusations(&mut self) {
-        self.items.retain(|_, item| !item.accuses);
+    /// Drops all suspect and down updates.
+    pub(super) fn remove_failure_reports(&mut self) {
+        self.items.retain(|_, item| !item.is_failure_report);
     }
 
-    fn make_room(&mut self) {
-        while self.items.len() >= NEWS_MAX {
-            let Some((key, stamp)) = self.joins.pop_most_told().or_else(|| self.urgent.pop_most_told()) else {
+    fn evict_if_full(&mut self) {
+        while self.items.len() >= MAX_BROADCASTS {
+            let Some((key, seq)) = self.joins.pop_most_transmitted().or_else(|| self.urgent.pop_most_transmitted()) else {
                 self.items.clear();
                 return;
             };
-            if self.items.get(&key).is_some_and(|item| item.stamp == stamp) {
+            if self.items.get(&key).is_some_and(|item| item.seq == seq) {
                 self.items.remove(&key);
             }
         }
     }
 
-    /// Appends encoded updates to `out`, at most `room` bytes of them; how many.
-    pub(super) fn fill(&mut self, room: usize, out: &mut Vec<u8>) -> u16 {
+    /// Appends up to `max_bytes` of encoded updates to `out` and returns their count.
+    pub(super) fn fill(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> u16 {
         if self.items.is_empty() {
             return 0;
         }
-        let end = out.len() + room;
+        let end = out.len() + max_bytes;
         let mut count = self.urgent.fill(&mut self.items, end, out);
         count = count.saturating_add(self.joins.fill(&mut self.items, end, out));
         count
     }
 }
 
-impl Lane {
-    fn push(&mut self, told: usize, entry: (u64, u32)) {
-        while self.by_told.len() <= told {
-            self.by_told.push(VecDeque::new());
+impl TransmitQueue {
+    fn push(&mut self, transmits: usize, entry: (u64, u32)) {
+        while self.by_transmits.len() <= transmits {
+            self.by_transmits.push(VecDeque::new());
         }
-        self.by_told[told].push_back(entry);
+        self.by_transmits[transmits].push_back(entry);
     }
 
-    fn pop_most_told(&mut self) -> Option<(u64, u32)> {
-        self.by_told.iter_mut().rev().find_map(VecDeque::pop_front)
+    fn pop_most_transmitted(&mut self) -> Option<(u64, u32)> {
+        self.by_transmits.iter_mut().rev().find_map(VecDeque::pop_front)
     }
 
-    fn fill(&mut self, items: &mut HashMap<u64, Item>, end: usize, out: &mut Vec<u8>) -> u16 {
+    fn fill(&mut self, items: &mut HashMap<u64, Broadcast>, end: usize, out: &mut Vec<u8>) -> u16 {
         let (mut count, mut misses) = (0, 0);
-        let mut again: Vec<(usize, (u64, u32))> = Vec::new();
-        'full: for told in 0..self.by_told.len() {
-            for _ in 0..self.by_told[told].len() {
-                let Some((key, stamp)) = self.by_told[told].pop_front() else { break };
-                let Some(item) = items.get(&key).filter(|item| item.stamp == stamp) else { continue };
+        let mut requeue: Vec<(usize, (u64, u32))> = Vec::new();
+        'full: for transmits in 0..self.by_transmits.len() {
+            for _ in 0..self.by_transmits[transmits].len() {
+                let Some((key, seq)) = self.by_transmits[transmits].pop_front() else { break };
+                let Some(item) = items.get(&key).filter(|item| item.seq == seq) else { continue };
                 if out.len() + item.bytes.len() > end {
-                    self.by_told[told].push_front((key, stamp));
+                    self.by_transmits[transmits].push_front((key, seq));
                     misses += 1;
-                    if misses == MISSES_MAX {
+                    if misses == MAX_MISSES {
                         break 'full;
                     }
-                    // The next ones of this kind are younger, not shorter: look at the next kind.
+                    // Keep FIFO order within this bucket and try the next one.
                     break;
                 }
                 out.extend_from_slice(&item.bytes);
                 count += 1;
-                if told + 1 < usize::from(item.limit) {
-                    again.push((told + 1, (key, stamp)));
+                if transmits + 1 < usize::from(item.limit) {
+                    requeue.push((transmits + 1, (key, seq)));
                 } else {
                     items.remove(&key);
                 }
             }
         }
-        for (told, entry) in again {
-            self.push(told, entry);
+        for (transmits, entry) in requeue {
+            self.push(transmits, entry);
         }
         count
     }
@@ -157,55 +155,55 @@ mod tests {
         Identity::new(NodeId::new(name).expect("name"), SocketAddr::from(([10, 0, 0, 1], 7)), Incarnation(1))
     }
 
-    fn read(count: u16, mut bytes: &[u8]) -> Vec<Member<Identity>> {
-        let read = (0..count).map(|_| PostcardCodec.decode_member(&mut bytes).expect("decodes")).collect();
+    fn decode(count: u16, mut bytes: &[u8]) -> Vec<Member<Identity>> {
+        let members = (0..count).map(|_| PostcardCodec.decode_member(&mut bytes).expect("decodes")).collect();
         assert!(bytes.is_empty());
-        read
+        members
     }
 
     #[test]
-    fn each_is_told_as_often_as_said_deaths_first_and_never_twice_in_one_packet() {
-        let mut news = News::default();
-        for at in 0..100 {
-            news.add(&Member::alive(id(&format!("joined-{at}"))), 2);
+    fn fill_respects_priority_and_transmit_limit() {
+        let mut queue = BroadcastQueue::default();
+        for i in 0..100 {
+            queue.add(&Member::alive(id(&format!("joined-{i}"))), 2);
         }
-        news.add(&Member::down(id("dead")), 3);
-        let (mut told, mut packets) = (HashMap::new(), 0);
-        while news.len() > 0 {
+        queue.add(&Member::down(id("dead")), 3);
+        let (mut transmits, mut packets) = (HashMap::new(), 0);
+        while queue.len() > 0 {
             let mut out = Vec::new();
-            let count = news.fill(400, &mut out);
+            let count = queue.fill(400, &mut out);
             assert!(out.len() <= 400);
-            let members = read(count, &out);
+            let members = decode(count, &out);
             if packets < 3 {
                 assert_eq!(members[0], Member::down(id("dead")));
             }
             let names: std::collections::BTreeSet<u64> = members.iter().map(|member| member.id().key()).collect();
             assert_eq!(names.len(), members.len(), "nothing twice in one packet");
             for member in members {
-                *told.entry(member.id().key()).or_insert(0) += 1;
+                *transmits.entry(member.id().key()).or_insert(0) += 1;
             }
             packets += 1;
         }
-        assert_eq!(told.remove(&id("dead").key()), Some(3));
-        assert!(told.len() == 100 && told.values().all(|times| *times == 2));
+        assert_eq!(transmits.remove(&id("dead").key()), Some(3));
+        assert!(transmits.len() == 100 && transmits.values().all(|times| *times == 2));
     }
 
     #[test]
-    fn later_news_takes_the_place_of_earlier_and_the_queue_is_bounded() {
-        let mut news = News::default();
-        news.add(&Member::alive(id("w")), 5);
-        news.add(&Member::down(id("w")), 5);
+    fn newer_update_replaces_older_and_queue_is_bounded() {
+        let mut queue = BroadcastQueue::default();
+        queue.add(&Member::alive(id("w")), 5);
+        queue.add(&Member::down(id("w")), 5);
         let mut out = Vec::new();
-        let count = news.fill(1000, &mut out);
-        assert_eq!(read(count, &out), [Member::down(id("w"))]);
-        news.add(&Member::alive(id("v")), 5);
-        news.forget_accusations();
+        let count = queue.fill(1000, &mut out);
+        assert_eq!(decode(count, &out), [Member::down(id("w"))]);
+        queue.add(&Member::alive(id("v")), 5);
+        queue.remove_failure_reports();
         let mut out = Vec::new();
-        let count = news.fill(1000, &mut out);
-        assert_eq!(read(count, &out), [Member::alive(id("v"))]);
-        for at in 0..NEWS_MAX + 500 {
-            news.add(&Member::alive(id(&format!("n{at}"))), 5);
+        let count = queue.fill(1000, &mut out);
+        assert_eq!(decode(count, &out), [Member::alive(id("v"))]);
+        for i in 0..MAX_BROADCASTS + 500 {
+            queue.add(&Member::alive(id(&format!("n{i}"))), 5);
         }
-        assert_eq!(news.len(), NEWS_MAX);
+        assert_eq!(queue.len(), MAX_BROADCASTS);
     }
 }

@@ -1,7 +1,4 @@
-//! Where foca puts what it wants done: packets, timers, changes.
-//!
-//! Called by foca during a call of the driver, emptied by the driver after it. Pure. Bounds: what one call yields;
-//! timers are one of each kind and one for each down member.
+//! Implements foca's `Runtime` by buffering packets, timers and notifications for the driver.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,25 +15,24 @@ use starling_ids::NodeId;
 
 use super::Identity;
 use super::message;
-use super::broadcast_queue::News;
+use super::broadcast_queue::BroadcastQueue;
 
-/// Collected during one call.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     pub(super) now: Duration,
     pub(super) sends: Vec<(SocketAddr, Vec<u8>)>,
     pub(super) timers: Timers,
     pub(super) members_changed: bool,
-    /// Names of those who came or went.
+    /// Members that joined or went down.
     pub(super) changed: Vec<NodeId>,
     pub(super) rejoined: bool,
-    /// News about members; goes with each packet that can carry it.
-    pub(super) news: News,
-    /// How often this node has refuted a suspicion in its generation, as its packets say.
-    pub(super) own_swim: u16,
-    /// Whom foca has begun to probe, and under which number.
+    /// Member updates to piggyback on outgoing packets.
+    pub(super) broadcasts: BroadcastQueue,
+    /// This node's SWIM incarnation, read from its outgoing packets.
+    pub(super) swim_incarnation: u16,
+    /// Target and sequence number of the probe that foca just started.
     pub(super) probe: Option<(Identity, u8)>,
-    /// Whom foca wants to be down after a while. The driver judges that itself.
+    /// Members whose foca suspicion timer is replaced by a liveness check.
     pub(super) suspects: Vec<Identity>,
 }
 
@@ -45,22 +41,22 @@ impl Outbox {
         self.sends.push((to, payload));
     }
 
-    /// A packet of foca, with news.
+    /// Queues a foca packet with piggybacked member updates.
     fn send_swim(&mut self, to: &Identity, packet: &[u8]) {
         let mut rest = packet;
         let header: Header<Identity> = match PostcardCodec.decode_header(&mut rest) {
             Ok(header) => header,
-            Err(error) => return tracing::error!(%error, "a packet of this node does not decode"),
+            Err(error) => return tracing::error!(%error, "failed to decode outgoing gossip packet"),
         };
-        self.own_swim = header.src_incarnation;
-        if let Message::Ping(number) = header.message {
-            self.probe = Some((header.dst, number));
+        self.swim_incarnation = header.src_incarnation;
+        if let Message::Ping(seq) = header.message {
+            self.probe = Some((header.dst, seq));
         }
         let payload = if message::carries_updates(&header.message) {
-            let news = &mut self.news;
-            message::swim_with(packet, packet.len() - rest.len(), |room, out| news.fill(room, out))
+            let broadcasts = &mut self.broadcasts;
+            message::encode_swim_with_updates(packet, packet.len() - rest.len(), |max_bytes, out| broadcasts.fill(max_bytes, out))
         } else {
-            message::swim(packet)
+            message::encode_swim(packet)
         };
         self.send(to.address(), payload);
     }
@@ -90,35 +86,34 @@ impl Runtime<Identity> for Outbox {
     }
 }
 
-/// Timers by the time they are due. Of those due at once, a probe's second stage comes before the next probe.
+/// Timers ordered by deadline. On a tie, an indirect probe fires before the next probe.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     due: BTreeMap<(Duration, bool, u64), Timer<Identity>>,
-    added: u64,
+    last_seq: u64,
 }
 
 impl Timers {
     fn add(&mut self, at: Duration, timer: Timer<Identity>) {
         let later_stage = !matches!(timer, Timer::SendIndirectProbe { .. });
-        self.added += 1;
-        self.due.insert((at, later_stage, self.added), timer);
+        self.last_seq += 1;
+        self.due.insert((at, later_stage, self.last_seq), timer);
     }
 
-    /// When the first one is due.
-    pub(super) fn next(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
         self.due.first_key_value().map(|((at, ..), _)| *at)
     }
 
     pub(super) fn pop_due(&mut self, now: Duration) -> Option<Timer<Identity>> {
-        if self.next()? > now {
+        if self.next_deadline()? > now {
             return None;
         }
         self.due.pop_first().map(|(_, timer)| timer)
     }
 
     /// Moves all timers by the length of a pause.
-    pub(super) fn postpone(&mut self, by: Duration) {
+    pub(super) fn postpone(&mut self, delay: Duration) {
         let due = std::mem::take(&mut self.due);
-        self.due = due.into_iter().map(|((at, stage, order), timer)| ((at + by, stage, order), timer)).collect();
+        self.due = due.into_iter().map(|((at, stage, order), timer)| ((at + delay, stage, order), timer)).collect();
     }
 }

@@ -1,8 +1,7 @@
-//! The gossip thread: an OS thread of its own, so that a busy runtime never makes this node look dead.
+//! Runs the SWIM driver on a dedicated OS thread, so that a busy runtime cannot delay acks.
 //!
-//! Started and joined by the Membership actor; owns the socket, the seal, the driver and its timers. Publishes the
-//! member list through a watch and calls the observer. Bounds: [`COMMANDS_MAX`] commands wait; one resolver
-//! task. If it dies, the actor hears it through [`GossipThread::ended`] and starts another one.
+//! The thread owns the gossip socket, resolves seeds and publishes the member list. The membership
+//! actor restarts it if it exits unexpectedly.
 
 use std::io;
 use std::net::UdpSocket as StdSocket;
@@ -22,91 +21,86 @@ use tokio::sync::oneshot;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::Driver;
-use super::Effect;
+use super::SwimDriver;
+use super::SwimEffect;
 use super::Identity;
 use super::MembershipView;
-use super::Outranked;
-use super::Rumour;
+use super::NameConflict;
+use super::RecordBroadcast;
 use super::Seeds;
-use super::driver::Look;
+use super::driver::TcpProbeKind;
 use super::driver::Peer;
-use super::driver::Proof;
+use super::driver::TcpProbeResult;
 use super::socket::SealedSocket;
 use super::socket::count_dropped;
 use crate::record::RecordDelta;
-use crate::security::Keys;
+use crate::security::LiveKeyRing;
 
-/// Commands that may wait for the thread.
-const COMMANDS_MAX: usize = 256;
-const RESOLVE_ALONE: Duration = Duration::from_secs(1);
-const RESOLVE_EVERY: Duration = Duration::from_secs(30);
-/// A node with seeds that is still alone says so after this long, and again after each [`COMPLAIN_AGAIN`].
-const COMPLAIN_AFTER: Duration = Duration::from_secs(5);
-const COMPLAIN_AGAIN: Duration = Duration::from_secs(60);
-/// In clusters of more members than this the list is published no more often than in [`PUBLISH_EVERY`]: it costs about a
-/// millisecond for 10,000 members, and everybody who watches it some more.
-const PUBLISH_AT_ONCE_MAX: usize = 200;
-const PUBLISH_EVERY: Duration = Duration::from_millis(50);
+const COMMAND_QUEUE_CAPACITY: usize = 256;
+const ISOLATED_RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Time without peers before the first warning that no seed responds.
+const ISOLATION_WARNING_DELAY: Duration = Duration::from_secs(5);
+const ISOLATION_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Larger clusters publish the member list at most once per [`PUBLISH_INTERVAL`]. A list of 10,000
+/// members takes about 1 ms to build, plus the watchers' work.
+const MAX_UNTHROTTLED_MEMBERS: usize = 200;
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the thread is told to do.
-pub(super) enum Command {
+pub(super) enum GossipCommand {
     AnnounceVersion(u64, Option<RecordDelta>),
-    Doubt(NodeId, Incarnation),
-    Verified(Peer, Proof),
-    ExchangeOpen(oneshot::Sender<Vec<u8>>),
-    /// `None`: not a question.
-    ExchangeServe(Bytes, oneshot::Sender<Option<Vec<u8>>>),
-    /// `None`: it is over.
-    ExchangeNext(Bytes, oneshot::Sender<Option<Vec<u8>>>),
-    ExchangeFailed,
+    LinkFailed(NodeId, Incarnation),
+    TcpProbeDone(Peer, TcpProbeResult),
+    StartPushPull(oneshot::Sender<Vec<u8>>),
+    /// Replies `None` if the request is malformed.
+    ServePushPull(Bytes, oneshot::Sender<Option<Vec<u8>>>),
+    /// Replies with the next request, or `None` if the sync has ended.
+    PushPullResponse(Bytes, oneshot::Sender<Option<Vec<u8>>>),
+    PushPullFailed,
     Leave(oneshot::Sender<()>),
 }
 
-/// What the thread tells; called on the thread, must not block.
-pub(super) trait Observer: Send + 'static {
-    /// The member list has changed.
-    fn members_changed(&self);
-    /// A record has a new version.
-    fn rumour(&self, rumour: Rumour);
-    /// Somebody should find out over TCP whether this member lives, and say so with [`Command::Verified`].
-    fn visit(&self, peer: Peer, look: Look);
-    /// Somebody should exchange states with this member.
-    fn exchange(&self, peer: Peer);
+/// Callbacks that run on the gossip thread and must not block.
+pub(super) trait GossipObserver: Send + 'static {
+    fn on_members_changed(&self);
+    fn on_record_broadcast(&self, broadcast: RecordBroadcast);
+    /// Requests a TCP probe. The result returns as [`GossipCommand::TcpProbeDone`].
+    fn request_tcp_probe(&self, peer: Peer, kind: TcpProbeKind);
+    /// Requests a push/pull sync with `peer`.
+    fn request_push_pull(&self, peer: Peer);
 }
 
-/// What the thread needs.
 pub(super) struct ThreadArgs {
     pub(super) identity: Identity,
     pub(super) generation: Arc<AtomicU32>,
     pub(super) socket: Arc<StdSocket>,
-    pub(super) keys: Keys,
+    pub(super) keys: LiveKeyRing,
     pub(super) cluster: String,
     pub(super) seeds: Seeds,
     pub(super) view: Arc<watch::Sender<Arc<MembershipView>>>,
-    pub(super) observer: Box<dyn Observer>,
+    pub(super) observer: Box<dyn GossipObserver>,
 }
 
 /// The running thread. Dropping it ends and joins the thread.
 pub(super) struct GossipThread {
-    commands: mpsc::Sender<Command>,
-    /// Dropped to end the thread: tasks may hold senders of commands for longer than this.
+    commands: mpsc::Sender<GossipCommand>,
+    /// Dropped to stop the thread, since tasks may keep the command channel open.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl GossipThread {
-    /// Starts it. The receiver resolves when the thread has ended, for whatever reason.
+    /// Spawns the thread. The receiver resolves when the thread exits for any reason.
     pub(super) fn start(args: ThreadArgs) -> io::Result<(Self, oneshot::Receiver<()>)> {
-        let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
+        let (commands, inbox) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (alive, ended) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let thread = std::thread::Builder::new().name("gossip".into()).spawn(move || {
             let _alive: oneshot::Sender<()> = alive;
-            match runtime.block_on(async { Gossip::new(args).map(|gossip| gossip.run(inbox, stopped)) }) {
+            match runtime.block_on(async { GossipLoop::new(args).map(|gossip| gossip.run(inbox, stopped)) }) {
                 Ok(run) => runtime.block_on(run),
-                Err(error) => tracing::error!(%error, "the gossip socket does not open"),
+                Err(error) => tracing::error!(%error, "failed to open gossip socket"),
             }
             // A resolver that hangs in the C library must not hold up a leaving node.
             runtime.shutdown_background();
@@ -114,8 +108,7 @@ impl GossipThread {
         Ok((Self { commands, stop: Some(stop), thread: Some(thread) }, ended))
     }
 
-    /// A way to command the thread.
-    pub(super) fn commands(&self) -> mpsc::Sender<Command> {
+    pub(super) fn commands(&self) -> mpsc::Sender<GossipCommand> {
         self.commands.clone()
     }
 }
@@ -131,54 +124,54 @@ impl Drop for GossipThread {
     }
 }
 
-struct Gossip {
-    driver: Driver,
+struct GossipLoop {
+    driver: SwimDriver,
     socket: SealedSocket,
     epoch: Instant,
     seeds: Seeds,
     resolving: JoinSet<Vec<std::net::SocketAddr>>,
     next_resolve: Instant,
-    next_complaint: Instant,
+    next_warning: Instant,
     generation: Arc<AtomicU32>,
     view: Arc<watch::Sender<Arc<MembershipView>>>,
-    observer: Box<dyn Observer>,
-    /// Since when a change waits to be published.
+    observer: Box<dyn GossipObserver>,
+    /// Whether a member change is waiting to be published.
     unpublished: bool,
     next_publish: Instant,
-    outranked: Option<Outranked>,
-    rival: Option<Identity>,
-    over: bool,
+    name_conflict: Option<NameConflict>,
+    duplicate: Option<Identity>,
+    finished: bool,
 }
 
-impl Gossip {
+impl GossipLoop {
     fn new(args: ThreadArgs) -> io::Result<Self> {
         let ThreadArgs { identity, generation, socket, keys, cluster, seeds, view, observer } = args;
         let Some(node) = identity.node.clone() else { return Err(io::Error::other("a member needs a name")) };
         let socket = SealedSocket::new(&socket, &keys, &cluster, &node, identity.incarnation)?;
         Ok(Self {
-            driver: Driver::new(identity, rand::random(), Duration::ZERO),
+            driver: SwimDriver::new(identity, rand::random(), Duration::ZERO),
             socket,
             epoch: Instant::now(),
             seeds,
             resolving: JoinSet::new(),
             next_resolve: Instant::now(),
-            next_complaint: Instant::now() + COMPLAIN_AFTER,
+            next_warning: Instant::now() + ISOLATION_WARNING_DELAY,
             generation,
             view,
             observer,
             unpublished: false,
             next_publish: Instant::now(),
-            outranked: None,
-            rival: None,
-            over: false,
+            name_conflict: None,
+            duplicate: None,
+            finished: false,
         })
     }
 
-    /// Until told to leave, outranked, or the actor is gone.
-    async fn run(mut self, mut inbox: mpsc::Receiver<Command>, mut stopped: oneshot::Receiver<()>) {
-        // A node that knows nobody is a member too.
-        count_members(self.driver.member_count());
-        while !self.over {
+    /// Runs until the node leaves or loses its name, or the actor stops.
+    async fn run(mut self, mut inbox: mpsc::Receiver<GossipCommand>, mut stopped: oneshot::Receiver<()>) {
+        // Report this node in the gauge even before it has peers.
+        set_member_gauge(self.driver.member_count());
+        while !self.finished {
             let mut tick_at = self.epoch + self.driver.next_tick();
             if self.unpublished {
                 tick_at = tick_at.min(self.next_publish);
@@ -187,7 +180,7 @@ impl Gossip {
                 biased;
                 _ended = &mut stopped => break,
                 command = inbox.recv() => match command {
-                    Some(command) => self.obey(command),
+                    Some(command) => self.handle_command(command),
                     None => break,
                 },
                 (from, payload) = self.socket.receive() => {
@@ -196,40 +189,39 @@ impl Gossip {
                         count_dropped(dropped);
                     }
                 }
-                Some(resolved) = self.resolving.join_next() => self.resolved(resolved),
+                Some(resolved) = self.resolving.join_next() => self.on_seeds_resolved(resolved),
                 () = tokio::time::sleep_until(tick_at.into()) => {}
             }
             let now = self.epoch.elapsed();
             self.driver.tick(now);
             self.resolve_when_due();
-            self.complain_when_due();
-            self.perform();
+            self.warn_if_isolated();
+            self.apply_effects();
         }
         self.resolving.abort_all();
     }
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: GossipCommand) {
         let now = self.epoch.elapsed();
         match command {
-            Command::AnnounceVersion(version, delta) => self.driver.announce_version(version, delta),
-            Command::Doubt(node, incarnation) => self.driver.suspect_hint(&node, incarnation, now),
-            Command::Verified(peer, proof) => self.driver.verified(&peer.node, peer.incarnation, proof, now),
-            // Askers may have given up; nothing depends on it.
-            Command::ExchangeOpen(reply) => drop(reply.send(self.driver.exchange_open())),
-            Command::ExchangeServe(question, reply) => {
-                let answer = self.driver.exchange_serve(&question, now);
-                drop(reply.send(answer.inspect_err(|dropped| count_dropped(*dropped)).ok()));
+            GossipCommand::AnnounceVersion(version, delta) => self.driver.announce_version(version, delta),
+            GossipCommand::LinkFailed(node, incarnation) => self.driver.suspect_hint(&node, incarnation, now),
+            GossipCommand::TcpProbeDone(peer, result) => self.driver.on_tcp_probe_result(&peer.node, peer.incarnation, result, now),
+            GossipCommand::StartPushPull(reply) => drop(reply.send(self.driver.start_push_pull())),
+            GossipCommand::ServePushPull(request, reply) => {
+                let response = self.driver.serve_push_pull(&request, now);
+                drop(reply.send(response.inspect_err(|dropped| count_dropped(*dropped)).ok()));
             }
-            Command::ExchangeNext(answer, reply) => {
-                let next = self.driver.exchange_next(&answer, now);
+            GossipCommand::PushPullResponse(response, reply) => {
+                let next = self.driver.on_push_pull_response(&response, now);
                 drop(reply.send(next.inspect_err(|dropped| count_dropped(*dropped)).unwrap_or(None)));
             }
-            Command::ExchangeFailed => self.driver.exchange_failed(now),
-            Command::Leave(reply) => {
+            GossipCommand::PushPullFailed => self.driver.on_push_pull_failed(now),
+            GossipCommand::Leave(reply) => {
                 self.driver.leave(now);
-                self.perform();
-                self.over = true;
-                let _gone = reply.send(()).is_err();
+                self.apply_effects();
+                self.finished = true;
+                let _canceled = reply.send(()).is_err();
             }
         }
     }
@@ -240,90 +232,88 @@ impl Gossip {
             return;
         }
         let alone = self.driver.member_count() == 0;
-        self.next_resolve = now + if alone { RESOLVE_ALONE } else { RESOLVE_EVERY };
+        self.next_resolve = now + if alone { ISOLATED_RESOLVE_INTERVAL } else { RESOLVE_INTERVAL };
         let seeds = self.seeds.clone();
         self.resolving.spawn(async move { seeds.resolve().await });
     }
 
-    /// Nothing else tells an operator that a joining node is talking to the wind.
-    fn complain_when_due(&mut self) {
+    fn warn_if_isolated(&mut self) {
         let now = Instant::now();
         if self.seeds.is_empty() || self.driver.member_count() > 0 {
-            self.next_complaint = now + COMPLAIN_AFTER;
-        } else if now >= self.next_complaint {
-            self.next_complaint = now + COMPLAIN_AGAIN;
+            self.next_warning = now + ISOLATION_WARNING_DELAY;
+        } else if now >= self.next_warning {
+            self.next_warning = now + ISOLATION_WARNING_INTERVAL;
             tracing::warn!(
                 seeds = %self.seeds,
-                "alone: no seed answers; not started yet, not reachable over UDP, or started with another cluster key"
+                "no seed responds; check that the seeds are running, reachable over UDP and use the same cluster key"
             );
         }
     }
 
-    fn resolved(&mut self, resolved: Result<Vec<std::net::SocketAddr>, tokio::task::JoinError>) {
-        match resolved {
+    fn on_seeds_resolved(&mut self, result: Result<Vec<std::net::SocketAddr>, tokio::task::JoinError>) {
+        match result {
             Ok(addresses) if !addresses.is_empty() => {
-                let own = self.driver.identity().address();
-                self.driver.set_seeds(addresses.into_iter().filter(|seed| *seed != own).collect());
+                let local_address = self.driver.identity().address();
+                self.driver.set_seeds(addresses.into_iter().filter(|seed| *seed != local_address).collect());
             }
-            // Names may resolve again later; until then the addresses known so far stay.
+            // Keep the previous addresses until the seeds resolve again.
             Ok(_) => {}
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(error) => tracing::warn!(%error, "the resolver task failed"),
         }
     }
 
-    fn perform(&mut self) {
+    fn apply_effects(&mut self) {
         for effect in self.driver.take_effects() {
             match effect {
-                Effect::Send { to, payload } => self.socket.send(to, &payload),
-                Effect::MembersChanged(_) => self.unpublished = true,
-                Effect::Rumour(rumour) => self.observer.rumour(rumour),
-                Effect::Exchange(peer) => self.observer.exchange(peer),
-                Effect::Verify(peer, look) => self.observer.visit(peer, look),
-                Effect::NameClash(rival) => self.clash(rival),
-                Effect::Outranked(why) => {
-                    self.outranked = Some(why);
+                SwimEffect::Send { to, payload } => self.socket.send(to, &payload),
+                SwimEffect::MembersChanged(_) => self.unpublished = true,
+                SwimEffect::RecordBroadcast(broadcast) => self.observer.on_record_broadcast(broadcast),
+                SwimEffect::PushPull(peer) => self.observer.request_push_pull(peer),
+                SwimEffect::TcpProbe(peer, kind) => self.observer.request_tcp_probe(peer, kind),
+                SwimEffect::DuplicateName(duplicate) => self.on_duplicate_name(duplicate),
+                SwimEffect::NameConflict(conflict) => {
+                    self.name_conflict = Some(conflict);
                     self.publish();
-                    self.over = true;
+                    self.finished = true;
                 }
             }
         }
-        let small = self.driver.member_count() <= PUBLISH_AT_ONCE_MAX;
+        let small = self.driver.member_count() <= MAX_UNTHROTTLED_MEMBERS;
         if self.unpublished && (small || Instant::now() >= self.next_publish) {
             self.publish();
         }
-        // A thread that follows this one starts above all that this one was known as.
+        // A restarted thread must use a higher generation than this one.
         self.generation.fetch_max(self.driver.identity().generation.saturating_add(1), Ordering::Relaxed);
     }
 
-    /// The other process is told by gossip. This node's operator hears it from here, once for each rival.
-    fn clash(&mut self, rival: Identity) {
-        metrics::counter!(Metric::NameClashes.name()).increment(1);
-        if self.rival.as_ref().is_some_and(|known| known.same_process(&rival)) {
+    /// Counts a rejected claim to this node's name, and warns once per process.
+    fn on_duplicate_name(&mut self, duplicate: Identity) {
+        metrics::counter!(Metric::NameConflicts.name()).increment(1);
+        if self.duplicate.as_ref().is_some_and(|previous| previous.same_process(&duplicate)) {
             return;
         }
-        let (address, incarnation) = (rival.address(), rival.incarnation);
+        let (address, incarnation) = (duplicate.address(), duplicate.incarnation);
         tracing::warn!(
             %address, %incarnation,
-            "another process claims the name of this node and was refused; give it another --name or stop it"
+            "rejected another process using this node's name; stop it or change its --name"
         );
-        self.rival = Some(rival);
+        self.duplicate = Some(duplicate);
         self.publish();
     }
 
     fn publish(&mut self) {
         self.unpublished = false;
-        self.next_publish = Instant::now() + PUBLISH_EVERY;
+        self.next_publish = Instant::now() + PUBLISH_INTERVAL;
         let members = self.driver.members();
-        count_members(members.len());
-        let view = MembershipView { members, outranked: self.outranked.clone(), rival: self.rival.clone() };
+        set_member_gauge(members.len());
+        let view = MembershipView { members, name_conflict: self.name_conflict.clone(), duplicate: self.duplicate.clone() };
         self.view.send_replace(Arc::new(view));
-        self.observer.members_changed();
+        self.observer.on_members_changed();
     }
 }
 
-/// Counts this node with the `others`.
-fn count_members(others: usize) {
-    let alive = u32::try_from(others + 1).unwrap_or(u32::MAX);
+fn set_member_gauge(num_peers: usize) {
+    let alive = u32::try_from(num_peers + 1).unwrap_or(u32::MAX);
     metrics::gauge!(Metric::GossipMembers.name()).set(f64::from(alive));
 }

@@ -1,7 +1,4 @@
-//! Who a member is in gossip, and which of two claims to one name wins.
-//!
-//! Called by the driver and, through it, by foca. Pure: it orders by boot counter, then by generation,
-//! never by a clock.
+//! Member identity, and precedence between identities that share a name.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -21,28 +18,30 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
-/// A member as gossip names it.
+/// Identity of a member in gossip.
 ///
-/// The name is the address in foca's sense: two identities with one name are two lives of one node, or two
-/// nodes that clash, and one of them wins. A restart on another port or host is therefore the same member.
+/// The node name serves as foca's address, so a node that restarts on another host or port is the
+/// same member.
 ///
-/// Small on purpose, and compared by its first field: foca searches its member list from the start for each packet.
+/// The struct is kept small, with the key first, because foca scans its member list for every
+/// packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Wire", into = "Wire")]
 pub struct Identity {
     key: NameKey,
-    /// Whose. `None` stands for "whoever listens there", for announcements to seeds, and never for a member.
+    /// Node name. `None` is a wildcard, used only to announce to seeds.
     pub node: Option<NodeId>,
-    at: At,
-    /// The life of the process.
+    address: CompactAddr,
+    /// Boot counter of the process.
     pub incarnation: Incarnation,
-    /// Raised within one life when the cluster thought the node dead and it rejoins.
+    /// Incremented when the process rejoins after being declared down.
     pub generation: u32,
 }
 
-/// A name as 64 bits, what foca calls the address of an identity: 0 stands for whoever listens. Equality is not
-/// transitive on purpose: 0 equals all. Two names of one cluster share a key once in 10^11 clusters of
-/// 10,000 nodes; they would then be treated like a clash of names.
+/// 64-bit hash of a node name, used as foca's address type.
+///
+/// 0 is a wildcard that equals every key, so equality is deliberately not transitive. A collision
+/// occurs in about one of 10^11 clusters of 10,000 nodes and is treated as a name conflict.
 #[derive(Debug, Clone, Copy)]
 pub struct NameKey(u64);
 
@@ -55,30 +54,29 @@ impl PartialEq for NameKey {
 impl Eq for NameKey {}
 
 impl NameKey {
-    /// The key of a name, the same on every node.
+    /// Hashes a name. The result is nonzero and the same on every node.
     #[must_use]
-    pub fn of(node: &NodeId) -> Self {
+    pub fn from_name(node: &NodeId) -> Self {
         Self(XxHash3_64::oneshot(node.as_str().as_bytes()).max(1))
     }
 
-    /// As a number.
+    /// Returns the raw hash.
     #[must_use]
-    pub fn number(self) -> u64 {
+    pub fn as_u64(self) -> u64 {
         self.0
     }
 }
 
-/// An address in 16 bytes instead of 32: most are of version 4, and there are as many as members.
+/// Socket address in 16 bytes instead of 32, optimized for IPv4.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum At {
+enum CompactAddr {
     V4(SocketAddrV4),
     V6(Arc<SocketAddrV6>),
 }
 
-/// An address as a number that all nodes compute alike: with name and incarnation it names a process. Two nodes of one
-/// name in one life differ by it.
+/// Stable hash of an address. Distinguishes processes that share a name and an incarnation.
 #[must_use]
-pub fn place(address: SocketAddr) -> u32 {
+pub fn address_hash(address: SocketAddr) -> u32 {
     let mut bytes = [0; 18];
     match address.ip() {
         IpAddr::V4(ip) => bytes[..4].copy_from_slice(&ip.octets()),
@@ -88,7 +86,6 @@ pub fn place(address: SocketAddr) -> u32 {
     (XxHash3_64::oneshot(&bytes) >> 32) as u32
 }
 
-/// An identity on the wire.
 #[derive(Serialize, Deserialize)]
 struct Wire {
     node: WireName,
@@ -97,7 +94,7 @@ struct Wire {
     generation: u32,
 }
 
-/// A name on the wire: text, empty for whoever listens.
+/// Serialized node name. The wildcard is the empty string.
 struct WireName(Option<NodeId>);
 
 impl Serialize for WireName {
@@ -108,42 +105,42 @@ impl Serialize for WireName {
 
 impl<'de> Deserialize<'de> for WireName {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_str(ReadName)
+        deserializer.deserialize_str(NameVisitor)
     }
 }
 
-struct ReadName;
+struct NameVisitor;
 
-impl de::Visitor<'_> for ReadName {
+impl de::Visitor<'_> for NameVisitor {
     type Value = WireName;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a node name or nothing")
+        f.write_str("a node name or an empty string")
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<WireName, E> {
         if text.is_empty() {
             return Ok(WireName(None));
         }
-        interned(text).map(|node| WireName(Some(node))).map_err(E::custom)
+        intern(text).map(|node| WireName(Some(node))).map_err(E::custom)
     }
 }
 
-/// Names remembered for [`interned`]; beyond it all are forgotten, which costs allocations only.
-const INTERNED_MAX: usize = 32_768;
+/// The intern table is cleared when it reaches this size.
+const MAX_INTERNED_NAMES: usize = 32_768;
 
-/// The name, sharing its text with earlier ones: each packet repeats names that this thread has read before.
-fn interned(text: &str) -> Result<NodeId, starling_ids::NameError> {
+/// Interns a name per thread, since packets mostly repeat known names.
+fn intern(text: &str) -> Result<NodeId, starling_ids::NameError> {
     thread_local! {
         static NAMES: RefCell<HashMap<u64, NodeId>> = RefCell::default();
     }
     let hash = XxHash3_64::oneshot(text.as_bytes());
     NAMES.with_borrow_mut(|names| {
-        if let Some(known) = names.get(&hash).filter(|known| known.as_str() == text) {
-            return Ok(known.clone());
+        if let Some(cached) = names.get(&hash).filter(|cached| cached.as_str() == text) {
+            return Ok(cached.clone());
         }
         let node = NodeId::new(text)?;
-        if names.len() >= INTERNED_MAX {
+        if names.len() >= MAX_INTERNED_NAMES {
             names.clear();
         }
         names.insert(hash, node.clone());
@@ -154,7 +151,7 @@ fn interned(text: &str) -> Result<NodeId, starling_ids::NameError> {
 impl From<Wire> for Identity {
     fn from(wire: Wire) -> Self {
         let Wire { node: WireName(node), address, incarnation, generation } = wire;
-        Self::make(node, address, incarnation, generation)
+        Self::from_parts(node, address, incarnation, generation)
     }
 }
 
@@ -167,58 +164,59 @@ impl From<Identity> for Wire {
 }
 
 impl Identity {
-    /// A node in its first generation of this life.
+    /// Creates an identity with generation 0.
     #[must_use]
     pub fn new(node: NodeId, address: SocketAddr, incarnation: Incarnation) -> Self {
-        Self::make(Some(node), address, incarnation, 0)
+        Self::from_parts(Some(node), address, incarnation, 0)
     }
 
-    fn make(node: Option<NodeId>, address: SocketAddr, incarnation: Incarnation, generation: u32) -> Self {
-        let key = node.as_ref().map_or(NameKey(0), NameKey::of);
-        let at = match address {
-            SocketAddr::V4(address) => At::V4(address),
-            SocketAddr::V6(address) => At::V6(Arc::new(address)),
+    fn from_parts(node: Option<NodeId>, address: SocketAddr, incarnation: Incarnation, generation: u32) -> Self {
+        let key = node.as_ref().map_or(NameKey(0), NameKey::from_name);
+        let compact = match address {
+            SocketAddr::V4(address) => CompactAddr::V4(address),
+            SocketAddr::V6(address) => CompactAddr::V6(Arc::new(address)),
         };
-        Self { key, node, at, incarnation, generation }
+        Self { key, node, address: compact, incarnation, generation }
     }
 
-    /// The same in another generation.
+    /// Replaces the generation.
     #[must_use]
-    pub fn in_generation(self, generation: u32) -> Self {
+    pub fn with_generation(self, generation: u32) -> Self {
         Self { generation, ..self }
     }
 
-    /// Where its gossip, links and sessions arrive.
+    /// Advertised address for gossip, links and sessions.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        match &self.at {
-            At::V4(address) => SocketAddr::V4(*address),
-            At::V6(address) => SocketAddr::V6(**address),
+        match &self.address {
+            CompactAddr::V4(address) => SocketAddr::V4(*address),
+            CompactAddr::V6(address) => SocketAddr::V6(**address),
         }
     }
 
-    /// Its name as a number; 0 for [`Identity::whoever`].
+    /// Hash of the name, or 0 for a wildcard.
     #[must_use]
     pub fn key(&self) -> u64 {
         self.key.0
     }
 
-    /// Whoever listens at `address`. foca answers an announcement to any identity of the same [`NameKey`].
+    /// Creates an identity that matches any node at `address`, for announcing to a seed of unknown
+    /// name.
     #[must_use]
-    pub fn whoever(address: SocketAddr) -> Self {
-        Self::make(None, address, Incarnation(0), 0)
+    pub fn wildcard(address: SocketAddr) -> Self {
+        Self::from_parts(None, address, Incarnation(0), 0)
     }
 
-    /// Whether both are the same process, in whatever generation.
+    /// Whether the identities are equal apart from the generation.
     #[must_use]
     pub fn same_process(&self, other: &Self) -> bool {
-        self.node == other.node && self.incarnation == other.incarnation && self.at == other.at
+        self.node == other.node && self.incarnation == other.incarnation && self.address == other.address
     }
 
-    /// Whether this one replaces `other` of the same name: later life, then later generation. Two nodes that
-    /// claim one name in one life are told apart by address, so that all members choose the same one.
+    /// Whether this identity takes precedence over `other` of the same name. Compares incarnation,
+    /// then generation, then address as a deterministic tiebreaker.
     #[must_use]
-    pub fn beats(&self, other: &Self) -> bool {
+    pub fn supersedes(&self, other: &Self) -> bool {
         let rank = |id: &Self| (id.incarnation, id.generation, id.address());
         rank(self) > rank(other)
     }
@@ -237,7 +235,7 @@ impl foca::Identity for Identity {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        self.beats(adversary)
+        self.supersedes(adversary)
     }
 }
 
@@ -253,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn mem_05_a_restart_elsewhere_is_the_same_member_and_wins() {
+    fn restart_at_new_address_supersedes_old_identity() {
         let (before, after) = (identity("w1", 1, 1), identity("w1", 2, 2));
         assert_eq!(before.addr(), after.addr());
         assert!(after.win_addr_conflict(&before));
@@ -262,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_identity_wins_over_its_former_self_and_loses_to_a_restart() {
+    fn incarnation_takes_precedence_over_generation() {
         let before = identity("w1", 1, 1);
         let renewed = before.renew().expect("renews");
         assert!(renewed.win_addr_conflict(&before));
@@ -271,18 +269,18 @@ mod tests {
     }
 
     #[test]
-    fn whoever_answers_to_every_name() {
-        let seed = Identity::whoever(SocketAddr::from(([10, 0, 0, 9], 1)));
+    fn wildcard_matches_any_name() {
+        let seed = Identity::wildcard(SocketAddr::from(([10, 0, 0, 9], 1)));
         assert_eq!(seed.addr(), identity("w1", 1, 1).addr());
     }
 
     #[test]
-    fn an_identity_is_small_and_comes_back_from_the_wire() {
+    fn identity_is_compact_and_round_trips() {
         assert!(size_of::<Identity>() <= 56, "{} bytes for each member of each node", size_of::<Identity>());
         assert!(size_of::<foca::Member<Identity>>() <= 64);
-        let six =
+        let ipv6 =
             Identity::new(NodeId::new("w6").expect("name"), "[fe80::1]:7".parse().expect("address"), Incarnation(9));
-        for identity in [identity("w1", 1, 3), six, Identity::whoever(SocketAddr::from(([10, 0, 0, 9], 1)))] {
+        for identity in [identity("w1", 1, 3), ipv6, Identity::wildcard(SocketAddr::from(([10, 0, 0, 9], 1)))] {
             let bytes = rmp_serde::to_vec(&identity).expect("encodes");
             assert_eq!(rmp_serde::from_slice::<Identity>(&bytes).expect("decodes"), identity);
         }
@@ -290,11 +288,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn mem_07_of_two_claims_exactly_one_wins(a in (0..3u64, 0..3u32, 1..4u16), b in (0..3u64, 0..3u32, 1..4u16)) {
+        fn exactly_one_of_two_claims_wins(a in (0..3u64, 0..3u32, 1..4u16), b in (0..3u64, 0..3u32, 1..4u16)) {
             let make = |(boot, generation, port)| Identity { generation, ..identity("w1", port, boot) };
             let (one, two) = (make(a), make(b));
-            prop_assert_eq!(one.beats(&two) || two.beats(&one), one != two);
-            prop_assert!(!(one.beats(&two) && two.beats(&one)));
+            prop_assert_eq!(one.supersedes(&two) || two.supersedes(&one), one != two);
+            prop_assert!(!(one.supersedes(&two) && two.supersedes(&one)));
         }
     }
 }

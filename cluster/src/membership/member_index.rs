@@ -1,8 +1,7 @@
-//! What is known of each member, found by name in constant time: which life, which state, whether news is news.
+//! O(1) index over foca's member list, with incremental digests for push/pull.
 //!
-//! Called by the driver before it lets foca see anything, because foca searches its list from the start for each
-//! update. Keeps the digest by which two nodes see whether they agree. Pure. Bounds: one entry of
-//! 16 bytes for each member that foca knows, down ones included.
+//! The index filters stale updates before they reach foca's linear search. It holds one 16-byte
+//! entry per member, including down members.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -15,26 +14,24 @@ use starling_ids::Incarnation;
 use super::Identity;
 use super::identity;
 
-/// Into how many parts the members are divided, by name, for the exchange of states.
-///
-/// 64: an offer is then some hundred bytes, and one difference among 10,000 members costs about 160 members.
-pub(super) const BUCKETS: usize = 64;
-/// Generations are kept in 30 bits beside the state; a node would have to die and return 10^9 times in one life.
-pub(super) const GENERATION_MAX: u32 = (1 << 30) - 1;
+/// Number of push/pull digest buckets. The digests take a few hundred bytes, and one difference
+/// among 10,000 members transfers about 160 of them.
+pub(super) const NUM_BUCKETS: usize = 64;
+/// Generations are packed into 30 bits, enough for 10^9 rejoins per incarnation.
+pub(super) const MAX_GENERATION: u32 = (1 << 30) - 1;
 
-/// What is known of one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct MemberEntry {
     incarnation: u64,
     /// Generation in the upper 30 bits, state in the lower two.
     packed: u32,
-    /// How often it has refuted a suspicion in this generation.
-    pub(super) swim: u16,
-    /// A hash of its address, to notice two nodes of one name in one life.
-    place: u16,
+    /// Incremented when the member refutes a suspicion.
+    pub(super) swim_incarnation: u16,
+    /// Distinguishes processes that share a name and an incarnation.
+    addr_hash: u16,
 }
 
-impl Known {
+impl MemberEntry {
     fn new(member: &Member<Identity>) -> Self {
         let id = member.id();
         let state = match member.state() {
@@ -42,8 +39,8 @@ impl Known {
             State::Suspect => 1,
             State::Down => 2,
         };
-        let packed = id.generation.min(GENERATION_MAX) << 2 | state;
-        Self { incarnation: id.incarnation.0, packed, swim: member.incarnation(), place: place(id) }
+        let packed = id.generation.min(MAX_GENERATION) << 2 | state;
+        Self { incarnation: id.incarnation.0, packed, swim_incarnation: member.incarnation(), addr_hash: addr_hash(id) }
     }
 
     pub(super) fn incarnation(&self) -> Incarnation {
@@ -62,147 +59,145 @@ impl Known {
         self.packed & 3 != 2
     }
 
-    fn life(&self) -> (u64, u32) {
+    fn version(&self) -> (u64, u32) {
         (self.incarnation, self.packed >> 2)
     }
 
-    /// Whether `id` is the identity known, but for one address in 65,536.
-    pub(super) fn is(&self, id: &Identity) -> bool {
-        self.life() == life(id) && self.place == place(id)
+    /// Whether the entry describes `id`. Addresses collide with probability 2^-16.
+    pub(super) fn matches(&self, id: &Identity) -> bool {
+        self.version() == version(id) && self.addr_hash == addr_hash(id)
     }
 
-    /// What two nodes compare: also the place, or two that hold different processes for one name would never find out. A
-    /// suspicion is refuted within seconds, so it makes no difference.
+    /// Includes the address so that push/pull reveals name conflicts. Excludes suspicion, which
+    /// lasts only seconds.
     fn digest(&self, key: u64) -> u64 {
-        let (incarnation, generation) = self.life();
-        mix(mix(mix(key, incarnation), u64::from(generation)), u64::from(self.swim) << 16 | u64::from(self.place))
+        let (incarnation, generation) = self.version();
+        mix(mix(mix(key, incarnation), u64::from(generation)), u64::from(self.swim_incarnation) << 16 | u64::from(self.addr_hash))
     }
 
-    fn print(&self, key: u64) -> u64 {
+    fn fingerprint(&self, key: u64) -> u64 {
         mix(key, self.incarnation)
     }
 }
 
-/// What an update is against what is known.
+/// How an update compares with the indexed state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// It changes what is known.
-    News,
-    /// It is known already, or of an earlier life.
-    Old,
-    /// Another address claims the name in the same life: only the addresses decide.
-    Contest,
+pub(super) enum UpdateStatus {
+    New,
+    /// Already applied or superseded.
+    Stale,
+    /// Same name and version at another address. The full addresses break the tie.
+    Conflict,
 }
 
-/// All members that foca knows, but without their names and addresses.
+/// Mirror of foca's member list, keyed by name hash.
 #[derive(Debug)]
-pub(super) struct Index {
-    known: HashMap<u64, Known, BuildHasherDefault<Keyed>>,
-    active: usize,
-    buckets: [u64; BUCKETS],
-    sizes: [u32; BUCKETS],
-    print: u64,
+pub(super) struct MemberIndex {
+    entries: HashMap<u64, MemberEntry, BuildHasherDefault<PassthroughHasher>>,
+    num_active: usize,
+    buckets: [u64; NUM_BUCKETS],
+    sizes: [u32; NUM_BUCKETS],
+    fingerprint: u64,
 }
 
-impl Default for Index {
+impl Default for MemberIndex {
     fn default() -> Self {
-        Self { known: HashMap::default(), active: 0, buckets: [0; BUCKETS], sizes: [0; BUCKETS], print: 0 }
+        Self { entries: HashMap::default(), num_active: 0, buckets: [0; NUM_BUCKETS], sizes: [0; NUM_BUCKETS], fingerprint: 0 }
     }
 }
 
-impl Index {
-    pub(super) fn get(&self, key: u64) -> Option<Known> {
-        self.known.get(&key).copied()
+impl MemberIndex {
+    pub(super) fn get(&self, key: u64) -> Option<MemberEntry> {
+        self.entries.get(&key).copied()
     }
 
-    /// Whether this very identity is known and not down.
+    /// Whether this exact identity is alive or suspect.
     pub(super) fn is_active(&self, id: &Identity) -> bool {
-        self.get(id.key()).is_some_and(|known| known.is(id) && known.is_active())
+        self.get(id.key()).is_some_and(|entry| entry.matches(id) && entry.is_active())
     }
 
-    /// How many are not down.
-    pub(super) fn active(&self) -> usize {
-        self.active
+    /// Number of alive and suspect members.
+    pub(super) fn num_active(&self) -> usize {
+        self.num_active
     }
 
-    /// The order of preference of SWIM, and before it that of lives of one name.
-    pub(super) fn judge(&self, update: &Member<Identity>) -> Verdict {
-        let Some(known) = self.get(update.id().key()) else { return Verdict::News };
-        let news = if known.is(update.id()) {
-            let later = update.incarnation() > known.swim;
-            match (known.state(), update.state()) {
+    /// Compares by incarnation and generation, then by SWIM's override rules.
+    pub(super) fn classify(&self, update: &Member<Identity>) -> UpdateStatus {
+        let Some(entry) = self.get(update.id().key()) else { return UpdateStatus::New };
+        let is_new = if entry.matches(update.id()) {
+            let later = update.incarnation() > entry.swim_incarnation;
+            match (entry.state(), update.state()) {
                 (State::Down, _) => false,
                 (_, State::Down) => true,
-                (State::Alive, State::Suspect) => update.incarnation() >= known.swim,
+                (State::Alive, State::Suspect) => update.incarnation() >= entry.swim_incarnation,
                 _ => later,
             }
-        } else if known.life() == life(update.id()) {
-            return Verdict::Contest;
+        } else if entry.version() == version(update.id()) {
+            return UpdateStatus::Conflict;
         } else {
-            life(update.id()) > known.life()
+            version(update.id()) > entry.version()
         };
-        if news { Verdict::News } else { Verdict::Old }
+        if is_new { UpdateStatus::New } else { UpdateStatus::Stale }
     }
 
     pub(super) fn set(&mut self, member: &Member<Identity>) {
-        let (key, new) = (member.id().key(), Known::new(member));
-        let old = self.known.insert(key, new);
-        self.count(key, old, Some(new));
+        let (key, new) = (member.id().key(), MemberEntry::new(member));
+        let old = self.entries.insert(key, new);
+        self.update_digests(key, old, Some(new));
     }
 
     pub(super) fn remove(&mut self, key: u64) {
-        let old = self.known.remove(&key);
-        self.count(key, old, None);
+        let old = self.entries.remove(&key);
+        self.update_digests(key, old, None);
     }
 
-    fn count(&mut self, key: u64, old: Option<Known>, new: Option<Known>) {
-        let bucket = bucket(key);
-        if let Some(old) = old.filter(Known::is_active) {
-            self.active -= 1;
+    fn update_digests(&mut self, key: u64, old: Option<MemberEntry>, new: Option<MemberEntry>) {
+        let bucket = bucket_index(key);
+        if let Some(old) = old.filter(MemberEntry::is_active) {
+            self.num_active -= 1;
             self.sizes[bucket] -= 1;
             self.buckets[bucket] = self.buckets[bucket].wrapping_sub(old.digest(key));
-            self.print = self.print.wrapping_sub(old.print(key));
+            self.fingerprint = self.fingerprint.wrapping_sub(old.fingerprint(key));
         }
-        if let Some(new) = new.filter(Known::is_active) {
-            self.active += 1;
+        if let Some(new) = new.filter(MemberEntry::is_active) {
+            self.num_active += 1;
             self.sizes[bucket] += 1;
             self.buckets[bucket] = self.buckets[bucket].wrapping_add(new.digest(key));
-            self.print = self.print.wrapping_add(new.print(key));
+            self.fingerprint = self.fingerprint.wrapping_add(new.fingerprint(key));
         }
     }
 
-    /// Digest and size of one bucket, with `own` among its members.
-    pub(super) fn bucket(&self, at: usize, own: &Member<Identity>) -> (u32, usize) {
-        let key = own.id().key();
-        let (mut digest, mut size) = (self.buckets[at], self.sizes[at] as usize);
-        if bucket(key) == at {
-            digest = digest.wrapping_add(Known::new(own).digest(key));
+    /// Returns the digest and size of a bucket, counting `local` as a member.
+    pub(super) fn bucket_digest(&self, index: usize, local: &Member<Identity>) -> (u32, usize) {
+        let key = local.id().key();
+        let (mut digest, mut size) = (self.buckets[index], self.sizes[index] as usize);
+        if bucket_index(key) == index {
+            digest = digest.wrapping_add(MemberEntry::new(local).digest(key));
             size += 1;
         }
-        // 32 bits: a difference goes unseen once in 4 * 10^9 exchanges, and the next one sees it.
+        // Truncating to 32 bits misses one difference in 4 * 10^9.
         ((digest >> 32) as u32, size)
     }
 
-    /// A number that nodes share when they know the same members in the same lives, `own` among them.
-    pub(super) fn fingerprint(&self, own: &Identity) -> u64 {
-        self.print.wrapping_add(mix(own.key(), own.incarnation.0))
+    /// Order-independent hash of the names and incarnations of `local` and all active members.
+    pub(super) fn fingerprint(&self, local: &Identity) -> u64 {
+        self.fingerprint.wrapping_add(mix(local.key(), local.incarnation.0))
     }
 }
 
-/// The part that a name belongs to.
-pub(super) fn bucket(key: u64) -> usize {
-    (key >> 32) as usize % BUCKETS
+pub(super) fn bucket_index(key: u64) -> usize {
+    (key >> 32) as usize % NUM_BUCKETS
 }
 
-fn life(id: &Identity) -> (u64, u32) {
-    (id.incarnation.0, id.generation.min(GENERATION_MAX))
+fn version(id: &Identity) -> (u64, u32) {
+    (id.incarnation.0, id.generation.min(MAX_GENERATION))
 }
 
-fn place(id: &Identity) -> u16 {
-    identity::place(id.address()) as u16
+fn addr_hash(id: &Identity) -> u16 {
+    identity::address_hash(id.address()) as u16
 }
 
-/// Mixes two numbers so that sums of results tell sets apart (the finalizer of SplitMix64).
+/// Combines two values with the SplitMix64 finalizer, so that sums of results work as set hashes.
 fn mix(one: u64, two: u64) -> u64 {
     let mut mixed = one.rotate_left(23).wrapping_add(two).wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -210,11 +205,11 @@ fn mix(one: u64, two: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Keys are hashes already.
+/// Hasher for keys that are already hashes.
 #[derive(Debug, Default)]
-pub(super) struct Keyed(u64);
+pub(super) struct PassthroughHasher(u64);
 
-impl Hasher for Keyed {
+impl Hasher for PassthroughHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -241,7 +236,7 @@ mod tests {
 
     fn id(name: u8, port: u16, boot: u64, generation: u32) -> Identity {
         let node = NodeId::new(&format!("n{name}")).expect("name");
-        Identity::new(node, SocketAddr::from(([10, 0, 0, 1], port)), Incarnation(boot)).in_generation(generation)
+        Identity::new(node, SocketAddr::from(([10, 0, 0, 1], port)), Incarnation(boot)).with_generation(generation)
     }
 
     fn state(number: u8) -> State {
@@ -249,54 +244,54 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_small() {
-        assert_eq!(size_of::<Known>(), 16);
+    fn entry_is_16_bytes() {
+        assert_eq!(size_of::<MemberEntry>(), 16);
     }
 
     #[test]
-    fn two_nodes_that_know_each_other_have_one_digest() {
+    fn converged_nodes_have_equal_digests() {
         let (a, b) = (Member::alive(id(1, 1, 1, 0)), Member::alive(id(2, 2, 1, 0)));
-        let (mut of_a, mut of_b) = (Index::default(), Index::default());
-        of_a.set(&b);
-        of_b.set(&a);
-        for at in 0..BUCKETS {
-            assert_eq!(of_a.bucket(at, &a), of_b.bucket(at, &b));
+        let (mut index_a, mut index_b) = (MemberIndex::default(), MemberIndex::default());
+        index_a.set(&b);
+        index_b.set(&a);
+        for index in 0..NUM_BUCKETS {
+            assert_eq!(index_a.bucket_digest(index, &a), index_b.bucket_digest(index, &b));
         }
-        assert_eq!(of_a.fingerprint(a.id()), of_b.fingerprint(b.id()));
-        of_b.set(&Member::new(a.id().clone(), 1, State::Alive));
-        assert!((0..BUCKETS).any(|at| of_a.bucket(at, &a) != of_b.bucket(at, &b)), "a refutation is a difference");
+        assert_eq!(index_a.fingerprint(a.id()), index_b.fingerprint(b.id()));
+        index_b.set(&Member::new(a.id().clone(), 1, State::Alive));
+        assert!((0..NUM_BUCKETS).any(|index| index_a.bucket_digest(index, &a) != index_b.bucket_digest(index, &b)), "a refutation is a difference");
     }
 
     proptest! {
-        /// What the index calls news is what foca takes, and the digest is that of the set, whatever the order.
+        /// The index accepts the same updates as foca, and digests are independent of update order.
         #[test]
-        fn the_index_agrees_with_foca_and_forgets_nothing(
+        fn index_matches_foca(
             updates in proptest::collection::vec((0..4u8, 1..3u16, 0..2u64, 0..2u32, 0..3u16, 0..3u8), 1..60),
         ) {
-            let own = id(9, 9, 0, 0);
-            let config = crate::membership::tuning::config(0);
+            let local = id(9, 9, 0, 0);
+            let config = crate::membership::tuning::foca_config(0);
             let rng = <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(1);
-            let mut foca = foca::Foca::new(own.clone(), config, rng, foca::PostcardCodec);
-            let mut index = Index::default();
-            for (name, port, boot, generation, swim, number) in updates {
-                let update = Member::new(id(name, port, boot, generation), swim, state(number));
-                let held = foca.iter_membership_state().find(|m| m.id().key() == update.id().key()).cloned();
-                let news = match index.judge(&update) {
-                    Verdict::News => true,
-                    Verdict::Old => false,
-                    Verdict::Contest => held.as_ref().is_some_and(|held| update.id().beats(held.id())),
+            let mut foca = foca::Foca::new(local.clone(), config, rng, foca::PostcardCodec);
+            let mut index = MemberIndex::default();
+            for (name, port, boot, generation, swim_incarnation, number) in updates {
+                let update = Member::new(id(name, port, boot, generation), swim_incarnation, state(number));
+                let before = foca.iter_membership_state().find(|m| m.id().key() == update.id().key()).cloned();
+                let is_new = match index.classify(&update) {
+                    UpdateStatus::New => true,
+                    UpdateStatus::Stale => false,
+                    UpdateStatus::Conflict => before.as_ref().is_some_and(|before| update.id().supersedes(before.id())),
                 };
                 foca.apply_many(std::iter::once(update.clone()), false, foca::AccumulatingRuntime::new()).expect("applies");
-                let holds = foca.iter_membership_state().find(|m| m.id().key() == update.id().key()).cloned();
-                prop_assert_eq!(news, held != holds, "{:?} on {:?}", update, held);
-                if news {
+                let after = foca.iter_membership_state().find(|m| m.id().key() == update.id().key()).cloned();
+                prop_assert_eq!(is_new, before != after, "{:?} on {:?}", update, before);
+                if is_new {
                     index.set(&update);
                 }
             }
-            let mut fresh = Index::default();
+            let mut fresh = MemberIndex::default();
             foca.iter_membership_state().for_each(|member| fresh.set(member));
             prop_assert_eq!(index.buckets, fresh.buckets);
-            prop_assert_eq!((index.print, index.active()), (fresh.print, foca.num_members()));
+            prop_assert_eq!((index.fingerprint, index.num_active()), (fresh.fingerprint, foca.num_members()));
         }
     }
 }

@@ -1,6 +1,4 @@
-//! What a gossip datagram says once it is opened: SWIM, or one of a few words about names.
-//!
-//! Called by the driver and the claim of a name at start. Pure: bytes in, bytes out, malformed is an error.
+//! Wire format of gossip payloads: a tag byte followed by a SWIM packet or a control message.
 
 use foca::Codec;
 use foca::Header;
@@ -14,102 +12,97 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
 use super::Identity;
-use super::member_index::GENERATION_MAX;
-use super::tuning::PACKET_MAX;
+use super::member_index::MAX_GENERATION;
+use super::tuning::MAX_PACKET_BYTES;
 use crate::record::RecordDelta;
-use crate::security::Dropped;
+use crate::security::DropReason;
 
-const SWIM: u8 = 0;
-const WORD: u8 = 1;
+const SWIM_TAG: u8 = 0;
+const CONTROL_TAG: u8 = 1;
 
-/// Words about names that SWIM has none for.
+/// Extensions to SWIM for name ownership and graceful leave.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Word {
-    /// Who holds this name, as far as you know? Asked before a node joins.
-    WhoIs(NodeId),
-    /// The holder of a name, and whether it is down. `None`: never heard of it.
-    Holder(NodeId, Option<(Identity, bool)>),
-    /// You speak under a name that another life or another node holds; `true`: that one is down.
-    Outranked(Identity, bool),
-    /// The sender leaves in good order.
-    Leaving(Identity),
-    /// This process has tried to speak under your name, and does so no more.
-    Rival(Identity),
+pub(super) enum ControlMessage {
+    /// Queries the owner of a name before joining.
+    NameLookup(NodeId),
+    /// Lookup response: the owner and whether it is down, or `None` for an unknown name.
+    NameOwner(NodeId, Option<(Identity, bool)>),
+    /// The given identity owns the recipient's name. The flag is set if the owner is down.
+    NameTaken(Identity, bool),
+    /// The sender is leaving gracefully.
+    Leave(Identity),
+    /// The given process claimed the recipient's name and was rejected.
+    DuplicateName(Identity),
 }
 
-/// News that a node's record has changed. Travels with SWIM packets; what is lost, anti-entropy finds.
+/// Notice that a node's record changed, piggybacked on SWIM packets. Anti-entropy repairs losses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rumour {
-    /// Whose record.
+pub struct RecordBroadcast {
+    /// Owner of the record.
     pub node: NodeId,
-    /// In which life.
+    /// The owner's incarnation.
     pub incarnation: Incarnation,
-    /// At which address, as [`super::place`] numbers it: two processes may claim one name in one life.
-    pub place: u32,
-    /// The version it now has.
+    /// Hash of the owner's address. Distinguishes processes that share a name and an incarnation.
+    pub addr_hash: u32,
+    /// New version of the record.
     pub version: u64,
-    /// The change itself, where it is small.
+    /// The change, if small enough to inline.
     #[serde(default)]
     pub delta: Option<RecordDelta>,
-    /// Whose packet brought it; does not travel.
+    /// Peer that relayed the broadcast. Not serialized.
     #[serde(skip)]
-    pub teller: Option<NodeId>,
+    pub sender: Option<NodeId>,
 }
 
-/// An opened datagram.
+/// A decoded gossip payload.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Opened<'a> {
-    /// For foca, checked to be well formed and about named members only.
+pub(super) enum GossipPayload<'a> {
+    /// A validated foca packet, free of wildcard members.
     Swim {
-        /// Who sent it to whom.
         header: Header<Identity>,
-        /// What it says about members.
         updates: Vec<Member<Identity>>,
         /// The encoded header.
         head: &'a [u8],
-        /// What follows the updates: rumours.
+        /// The encoded record broadcasts that follow the updates.
         tail: &'a [u8],
     },
-    /// About names.
-    Word(Word),
+    Control(ControlMessage),
 }
 
-/// Marks a packet of foca.
+/// Prepends the SWIM tag to a foca packet.
 #[must_use]
-pub(super) fn swim(packet: &[u8]) -> Vec<u8> {
+pub(super) fn encode_swim(packet: &[u8]) -> Vec<u8> {
     let mut payload = Vec::with_capacity(packet.len() + 1);
-    payload.push(SWIM);
+    payload.push(SWIM_TAG);
     payload.extend_from_slice(packet);
     payload
 }
 
-/// Encodes a word.
-pub(super) fn word(word: &Word) -> Result<Vec<u8>, rmp_serde::encode::Error> {
-    let mut payload = vec![WORD];
-    rmp_serde::encode::write(&mut payload, word)?;
+pub(super) fn encode_control(control: &ControlMessage) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    let mut payload = vec![CONTROL_TAG];
+    rmp_serde::encode::write(&mut payload, control)?;
     Ok(payload)
 }
 
-/// Reads a payload, to its last byte.
-pub(super) fn open(payload: &[u8]) -> Result<Opened<'_>, Dropped> {
+pub(super) fn decode(payload: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
     match payload.split_first() {
-        Some((&SWIM, packet)) => open_swim(packet),
-        Some((&WORD, rest)) => rmp_serde::from_slice(rest).map(Opened::Word).map_err(|_| Dropped::Malformed),
-        _ => Err(Dropped::Malformed),
+        Some((&SWIM_TAG, packet)) => decode_swim(packet),
+        Some((&CONTROL_TAG, rest)) => rmp_serde::from_slice(rest).map(GossipPayload::Control).map_err(|_| DropReason::Malformed),
+        _ => Err(DropReason::Malformed),
     }
 }
 
-fn open_swim(packet: &[u8]) -> Result<Opened<'_>, Dropped> {
+fn decode_swim(packet: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
     let mut rest = packet;
-    let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).map_err(|_| Dropped::Malformed)?;
+    let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).map_err(|_| DropReason::Malformed)?;
     let head = &packet[..packet.len() - rest.len()];
-    let mut sound = is_sound(&header.src);
+    let mut valid = is_valid_member(&header.src);
     if let Message::PingReq { target: other, .. }
     | Message::IndirectPing { origin: other, .. }
     | Message::IndirectAck { target: other, .. }
     | Message::ForwardedAck { origin: other, .. } = &header.message
     {
-        sound &= is_sound(other);
+        valid &= is_valid_member(other);
     }
     let mut updates = Vec::new();
     if let Some((count, members)) = rest.split_first_chunk::<2>()
@@ -117,17 +110,17 @@ fn open_swim(packet: &[u8]) -> Result<Opened<'_>, Dropped> {
     {
         rest = members;
         for _ in 0..u16::from_be_bytes(*count) {
-            let member: Member<Identity> = PostcardCodec.decode_member(&mut rest).map_err(|_| Dropped::Malformed)?;
-            sound &= is_sound(member.id());
+            let member: Member<Identity> = PostcardCodec.decode_member(&mut rest).map_err(|_| DropReason::Malformed)?;
+            valid &= is_valid_member(member.id());
             updates.push(member);
         }
     }
-    if sound { Ok(Opened::Swim { header, updates, head, tail: rest }) } else { Err(Dropped::Malformed) }
+    if valid { Ok(GossipPayload::Swim { header, updates, head, tail: rest }) } else { Err(DropReason::Malformed) }
 }
 
-/// An identity without a name equals every other one; inside a member list it would take over a stranger.
-pub(super) fn is_sound(id: &Identity) -> bool {
-    id.node.is_some() && id.generation <= GENERATION_MAX
+/// Rejects out-of-range generations, and wildcards, which would overwrite an arbitrary member.
+pub(super) fn is_valid_member(id: &Identity) -> bool {
+    id.node.is_some() && id.generation <= MAX_GENERATION
 }
 
 /// Whether packets of this kind carry updates.
@@ -135,7 +128,7 @@ pub(super) fn carries_updates(message: &Message<Identity>) -> bool {
     !matches!(message, Message::Announce | Message::TurnUndead | Message::Broadcast)
 }
 
-/// The packet as foca is shown it: without the updates, which the driver has judged already.
+/// Rebuilds a packet for foca without the updates, which the driver has already applied.
 pub(super) fn without_updates(head: &[u8], tail: &[u8], message: &Message<Identity>) -> Vec<u8> {
     let mut packet = Vec::with_capacity(head.len() + 2 + tail.len());
     packet.extend_from_slice(head);
@@ -146,28 +139,28 @@ pub(super) fn without_updates(head: &[u8], tail: &[u8], message: &Message<Identi
     packet
 }
 
-/// Marks a packet of foca, `head` bytes of header and then the rest, and lets `more` append updates to it: the room
-/// that is left and where to put them, giving back their number.
-pub(super) fn swim_with(packet: &[u8], head: usize, more: impl FnOnce(usize, &mut Vec<u8>) -> u16) -> Vec<u8> {
-    let mut payload = Vec::with_capacity(PACKET_MAX + 1);
-    payload.push(SWIM);
-    let (header, rest) = packet.split_at(head.min(packet.len()));
+/// Tags a foca packet and piggybacks updates on it. `fill` receives the free space in bytes and the
+/// output buffer, and returns the number of updates it appended.
+pub(super) fn encode_swim_with_updates(packet: &[u8], header_len: usize, fill: impl FnOnce(usize, &mut Vec<u8>) -> u16) -> Vec<u8> {
+    let mut payload = Vec::with_capacity(MAX_PACKET_BYTES + 1);
+    payload.push(SWIM_TAG);
+    let (header, rest) = packet.split_at(header_len.min(packet.len()));
     payload.extend_from_slice(header);
     let Some((count, rest)) = rest.split_first_chunk::<2>() else {
         payload.extend_from_slice(rest);
         return payload;
     };
-    let tally = payload.len();
+    let count_offset = payload.len();
     payload.extend_from_slice(count);
-    let added = more(PACKET_MAX.saturating_sub(packet.len()), &mut payload);
+    let added = fill(MAX_PACKET_BYTES.saturating_sub(packet.len()), &mut payload);
     let count = u16::from_be_bytes(*count).saturating_add(added);
-    payload[tally..tally + 2].copy_from_slice(&count.to_be_bytes());
+    payload[count_offset..count_offset + 2].copy_from_slice(&count.to_be_bytes());
     payload.extend_from_slice(rest);
     payload
 }
 
-/// A packet of the driver's own, with one update or none.
-pub(super) fn packet(header: &Header<Identity>, update: Option<&Member<Identity>>) -> Option<Vec<u8>> {
+/// Encodes an untagged foca packet with at most one update.
+pub(super) fn build_packet(header: &Header<Identity>, update: Option<&Member<Identity>>) -> Option<Vec<u8>> {
     let mut packet = Vec::with_capacity(160);
     PostcardCodec.encode_header(header, &mut packet).ok()?;
     packet.extend_from_slice(&u16::from(update.is_some()).to_be_bytes());
@@ -177,9 +170,9 @@ pub(super) fn packet(header: &Header<Identity>, update: Option<&Member<Identity>
     Some(packet)
 }
 
-/// Whether foca counts this state as present.
+/// Whether the state is alive or suspect.
 #[must_use]
-pub(super) fn present(state: State) -> bool {
+pub(super) fn is_active(state: State) -> bool {
     state != State::Down
 }
 
@@ -203,40 +196,40 @@ mod tests {
         for update in updates {
             PostcardCodec.encode_member(update, &mut packet).expect("encodes");
         }
-        swim(&packet)
+        encode_swim(&packet)
     }
 
     #[test]
-    fn swim_and_words_come_back() {
+    fn swim_and_control_messages_round_trip() {
         let payload = gossip(id("a"), &[Member::alive(id("c"))]);
-        let Ok(Opened::Swim { header, updates, head, tail }) = open(&payload) else { panic!("opens") };
-        let shown = swim(&without_updates(head, tail, &header.message));
+        let Ok(GossipPayload::Swim { header, updates, head, tail }) = decode(&payload) else { panic!("opens") };
+        let stripped = encode_swim(&without_updates(head, tail, &header.message));
         assert_eq!(
-            open(&shown).map(|opened| matches!(opened, Opened::Swim { updates, .. } if updates.is_empty())),
+            decode(&stripped).map(|decoded| matches!(decoded, GossipPayload::Swim { updates, .. } if updates.is_empty())),
             Ok(true)
         );
-        let again = swim_with(&shown[1..], head.len(), |_room, out| {
+        let rebuilt = encode_swim_with_updates(&stripped[1..], head.len(), |_max_bytes, out| {
             PostcardCodec.encode_member(&Member::alive(id("c")), out).expect("encodes");
             1
         });
-        assert_eq!(again, payload);
+        assert_eq!(rebuilt, payload);
         assert_eq!((header.src, updates), (id("a"), vec![Member::alive(id("c"))]));
-        for said in [Word::WhoIs(NodeId::new("a").expect("name")), Word::Outranked(id("a"), true)] {
-            assert_eq!(open(&word(&said).expect("encodes")), Ok(Opened::Word(said)));
+        for control in [ControlMessage::NameLookup(NodeId::new("a").expect("name")), ControlMessage::NameTaken(id("a"), true)] {
+            assert_eq!(decode(&encode_control(&control).expect("encodes")), Ok(GossipPayload::Control(control)));
         }
     }
 
     #[test]
-    fn an_identity_without_a_name_is_nobodys_member() {
-        let nobody = Identity::whoever(SocketAddr::from(([127, 0, 0, 1], 1)));
-        assert_eq!(open(&gossip(nobody.clone(), &[])), Err(Dropped::Malformed));
-        assert_eq!(open(&gossip(id("a"), &[Member::down(nobody)])), Err(Dropped::Malformed));
+    fn wildcard_member_is_rejected() {
+        let wildcard = Identity::wildcard(SocketAddr::from(([127, 0, 0, 1], 1)));
+        assert_eq!(decode(&gossip(wildcard.clone(), &[])), Err(DropReason::Malformed));
+        assert_eq!(decode(&gossip(id("a"), &[Member::down(wildcard)])), Err(DropReason::Malformed));
     }
 
     proptest! {
         #[test]
-        fn noise_is_never_a_panic(noise in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let _outcome = open(&noise);
+        fn decoding_random_bytes_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..300)) {
+            let _outcome = decode(&noise);
         }
     }
 }

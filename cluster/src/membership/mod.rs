@@ -1,23 +1,20 @@
-//! Who is a member: SWIM gossip over sealed datagrams, on a thread of its own.
+//! Cluster membership: SWIM gossip over encrypted datagrams, on a dedicated thread.
 //!
-//! How [`crate::mesh`] puts it together, in this order:
+//! Startup and shutdown order:
 //!
 //! ```text
-//! let (listener, socket) = bind_pair(config.bind)?;                   // one port for TCP and UDP
-//! let seeds = Seeds::new(&config.seeds)?;                             // looked up again and again
-//! let address = advertise(bound, config.advertise, &seeds.resolve().await)?; // never 0.0.0.0
-//! let incarnation = claim(Claim { .. }).await?;                       // raises the boot counter; refuses a taken name
+//! let (listener, socket) = bind_pair(config.bind)?; // one port for TCP and UDP
+//! let seeds = Seeds::new(&config.seeds)?;
+//! let address = advertise(bound, config.advertise, &seeds.resolve().await)?;
+//! let incarnation = claim(NameClaim { .. }).await?;
 //! let membership = MembershipHandle::default();
 //! supervisor.add(membership_child(&membership, MembershipArgs { .. })).await?;
-//! membership.leave().await?;                                          // at the end
+//! membership.leave().await?;
 //! ```
 //!
-//! `MembershipArgs::view` is `Arc::new(watch::Sender::new(Arc::default()))`; the directory reads the same watch. When
-//! [`MembershipView::outranked`] is set, another node holds the name and this one has fallen silent: the
-//! process should end.
-//!
-//! Pure parts: [`Identity`] (which claim to a name wins), `sizing` (how fast), `message` (what a datagram says),
-//! [`Driver`] (foca and the habits around it), [`boot`] (the incarnation).
+//! Three counters order the updates about a member, most significant first. The *incarnation*
+//! counts process starts, the *generation* counts rejoins after being declared down, and the *SWIM
+//! incarnation* counts refuted suspicions.
 
 mod actor;
 mod advertise;
@@ -46,45 +43,46 @@ pub use actor::MembershipListener;
 pub use actor::membership_child;
 pub use advertise::AdvertiseError;
 pub use advertise::choose as advertise;
-pub use name_claim::Claim;
-pub use name_claim::ClaimError;
+pub use name_claim::NameClaim;
+pub use name_claim::NameClaimError;
 pub use name_claim::claim;
-pub use driver::Driver;
-pub use driver::EXCHANGE_MAX;
-pub use driver::Effect;
-pub use driver::Look;
+pub use driver::SwimDriver;
+pub use driver::MAX_PUSH_PULL_BYTES;
+pub use driver::SwimEffect;
+pub use driver::TcpProbeKind;
 pub use driver::MemberView;
-pub use driver::Outranked;
+pub use driver::NameConflict;
 pub use driver::Peer;
-pub use driver::Proof;
-pub use driver::VERIFY_MAX;
+pub use driver::TcpProbeResult;
+pub use driver::TCP_PROBE_TIMEOUT;
 pub use identity::Identity;
-pub use identity::place;
-pub use message::Rumour;
-pub use tcp_tasks::OP_EXCHANGE;
-pub use seeds::Lookup;
+pub use identity::address_hash;
+pub use message::RecordBroadcast;
+pub use tcp_tasks::OP_PUSH_PULL;
+pub use seeds::DnsResolver;
 pub use seeds::Seed;
 pub use seeds::SeedError;
 pub use seeds::Seeds;
 pub use socket::bind_pair;
 use starling_ids::NodeId;
-pub use tcp_probe::Ask;
-pub use tcp_probe::Visit;
-pub use tcp_probe::ask_by_session;
-pub use tcp_probe::visits;
+pub use tcp_probe::ConnectionPinger;
+pub use tcp_probe::TcpProber;
+pub use tcp_probe::session_pinger;
+pub use tcp_probe::new_tcp_prober;
 
-/// What gossip says now. Published through a watch: only the latest one counts.
+/// Snapshot of the member list, published through a watch channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MembershipView {
-    /// All members except this node; down ones are not among them.
+    /// Alive and suspect members, excluding this node.
     pub members: BTreeMap<NodeId, MemberView>,
-    /// Set when somebody else holds this node's name; then gossip has ended.
-    pub outranked: Option<Outranked>,
-    /// Another living process that last claimed this node's name, and lost to it.
-    pub rival: Option<Identity>,
+    /// Set if this node lost its name to another process. Gossip has stopped and the node should
+    /// exit.
+    pub name_conflict: Option<NameConflict>,
+    /// The most recent process whose claim to this node's name was rejected.
+    pub duplicate: Option<Identity>,
 }
 
-/// A watch for [`MembershipView`], empty.
+/// Creates a watch channel holding an empty [`MembershipView`].
 #[must_use]
 pub fn view_watch() -> Arc<tokio::sync::watch::Sender<Arc<MembershipView>>> {
     Arc::new(tokio::sync::watch::Sender::new(Arc::default()))

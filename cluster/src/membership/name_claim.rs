@@ -1,9 +1,8 @@
-//! Claims a node's name before it joins: an incarnation that no living or remembered node outranks.
+//! Claims the node's name before joining, by querying the seeds for its current owner.
 //!
-//! Called once at start, before the actors. Asks the seeds who holds the name. An earlier life of this node that is
-//! down, or dies while we wait, is stepped over, also when the data directory was lost; another node that
-//! lives under the name is an error that names `--name`. Bounds: `SILENCE` when no seed answers,
-//! `ALIVE_MAX` when the holder looks alive.
+//! If an owner with an equal or higher incarnation is down, or goes down during the wait, the boot
+//! counter is raised above it. This recovers from a lost data directory. If that owner stays alive,
+//! the claim fails.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,122 +17,124 @@ use tokio::time::timeout_at;
 
 use super::Identity;
 use super::boot_counter;
-use super::boot_counter::BootError;
+use super::boot_counter::BootCounterError;
 use super::message;
-use super::message::Opened;
-use super::message::Word;
+use super::message::GossipPayload;
+use super::message::ControlMessage;
 use super::socket::SealedSocket;
-use crate::security::Keys;
+use crate::security::LiveKeyRing;
 
-/// How long seeds have to answer a node that is otherwise free to go.
-const SILENCE: Duration = Duration::from_millis(600);
-/// How long a holder of the name may look alive: longer than gossip takes to notice a death.
-const ALIVE_MAX: Duration = Duration::from_secs(8);
-const ASK_EVERY: Duration = Duration::from_millis(150);
+/// The claim succeeds if no seed responds within this time.
+const SEED_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long to wait for the owner to be declared down. Exceeds the failure detection time.
+const OWNER_DOWN_TIMEOUT: Duration = Duration::from_secs(8);
+const QUERY_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Why the node cannot start under its name.
+/// Failure to claim the node's name.
 #[derive(Debug, Error)]
-pub enum ClaimError {
-    /// Somebody else lives under it.
+pub enum NameClaimError {
+    /// A live node already uses the name.
     #[error("node {name} already runs at {address} in incarnation {incarnation}; stop it or choose another --name")]
     Taken {
-        /// The name.
+        /// The requested name.
         name: NodeId,
-        /// Where its holder is.
+        /// The owner's address.
         address: SocketAddr,
-        /// In which life.
+        /// The owner's incarnation.
         incarnation: Incarnation,
     },
     /// The boot counter could not be raised.
     #[error(transparent)]
-    Boot(#[from] BootError),
+    Boot(#[from] BootCounterError),
     /// The gossip socket failed.
     #[error("gossip socket: {0}")]
     Socket(#[from] io::Error),
 }
 
-/// What a claim needs.
+/// Arguments of [`claim`].
 #[derive(Debug)]
-pub struct Claim<'a> {
+pub struct NameClaim<'a> {
     /// The gossip socket, already bound.
     pub socket: &'a std::net::UdpSocket,
-    /// The keys of the cluster.
-    pub keys: &'a Keys,
+    /// Cluster keys that encrypt the queries.
+    pub keys: &'a LiveKeyRing,
     /// The cluster's name.
     pub cluster: &'a str,
-    /// Whom to ask.
+    /// Seed addresses to query.
     pub seeds: &'a [SocketAddr],
-    /// The name.
+    /// Name to claim.
     pub node: &'a NodeId,
-    /// What this node will advertise.
+    /// This node's advertised address.
     pub address: SocketAddr,
-    /// Where the boot counter is kept.
+    /// Directory that holds the boot counter.
     pub data_dir: &'a Path,
 }
 
-/// Raises the boot counter and, if the cluster remembers a later life, steps above that one.
-pub async fn claim(claim: Claim<'_>) -> Result<Incarnation, ClaimError> {
-    let incarnation = boot_counter::next(claim.data_dir)?;
+/// Increments the boot counter and returns an incarnation higher than any that the seeds report for
+/// the name.
+pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> {
+    let incarnation = boot_counter::increment(claim.data_dir)?;
     let seeds: Vec<SocketAddr> = claim.seeds.iter().copied().filter(|seed| *seed != claim.address).collect();
     if seeds.is_empty() {
         return Ok(incarnation);
     }
     let mut socket = SealedSocket::new(claim.socket, claim.keys, claim.cluster, claim.node, incarnation)?;
     let started = Instant::now();
-    let mut until = started + SILENCE;
-    let mut rival = None;
-    while Instant::now() < until {
-        match ask(&mut socket, &seeds, claim.node).await {
-            Some(Some((holder, false))) if holder.incarnation >= incarnation => {
-                until = started + ALIVE_MAX;
-                rival = Some(holder);
+    let mut deadline = started + SEED_TIMEOUT;
+    let mut live_owner = None;
+    while Instant::now() < deadline {
+        match query_owner(&mut socket, &seeds, claim.node).await {
+            Some(Some((owner, false))) if owner.incarnation >= incarnation => {
+                deadline = started + OWNER_DOWN_TIMEOUT;
+                live_owner = Some(owner);
             }
-            Some(Some((holder, true))) if holder.incarnation >= incarnation => {
-                return Ok(boot_counter::raise_above(claim.data_dir, holder.incarnation)?);
+            Some(Some((owner, true))) if owner.incarnation >= incarnation => {
+                return Ok(boot_counter::raise_above(claim.data_dir, owner.incarnation)?);
             }
             Some(_) => return Ok(incarnation),
             None => {}
         }
     }
-    match rival {
-        Some(holder) => {
-            tell_the_holder(&mut socket, &holder, Identity::new(claim.node.clone(), claim.address, incarnation));
-            let (address, incarnation) = (holder.address(), holder.incarnation);
-            Err(ClaimError::Taken { name: claim.node.clone(), address, incarnation })
+    match live_owner {
+        Some(owner) => {
+            notify_owner(&mut socket, &owner, Identity::new(claim.node.clone(), claim.address, incarnation));
+            let (address, incarnation) = (owner.address(), owner.incarnation);
+            Err(NameClaimError::Taken { name: claim.node.clone(), address, incarnation })
         }
         None => Ok(incarnation),
     }
 }
 
-/// Its operator should hear of a second process under the name too. Sent more than once: packets get lost.
-fn tell_the_holder(socket: &mut SealedSocket, holder: &Identity, rival: Identity) {
-    match message::word(&Word::Rival(rival)) {
-        Ok(word) => (0..3).for_each(|_| socket.send(holder.address(), &word)),
-        Err(error) => tracing::error!(%error, "a gossip word does not encode"),
+/// Notifies the owner of the duplicate. Sends three copies to tolerate packet loss.
+fn notify_owner(socket: &mut SealedSocket, owner: &Identity, duplicate: Identity) {
+    match message::encode_control(&ControlMessage::DuplicateName(duplicate)) {
+        Ok(payload) => (0..3).for_each(|_| socket.send(owner.address(), &payload)),
+        Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
     }
 }
 
-/// Asks all seeds once. `None`: nobody answered; otherwise the holder that outranks the others.
-async fn ask(socket: &mut SealedSocket, seeds: &[SocketAddr], node: &NodeId) -> Option<Option<(Identity, bool)>> {
-    match message::word(&Word::WhoIs(node.clone())) {
-        Ok(question) => seeds.iter().for_each(|seed| socket.send(*seed, &question)),
-        Err(error) => tracing::error!(%error, "a gossip word does not encode"),
+/// Queries all seeds once and returns the owner with the highest precedence. The outer `None` means
+/// that no seed responded.
+async fn query_owner(socket: &mut SealedSocket, seeds: &[SocketAddr], node: &NodeId) -> Option<Option<(Identity, bool)>> {
+    match message::encode_control(&ControlMessage::NameLookup(node.clone())) {
+        Ok(request) => seeds.iter().for_each(|seed| socket.send(*seed, &request)),
+        Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
     }
-    let end = Instant::now() + ASK_EVERY;
-    let mut answer: Option<Option<(Identity, bool)>> = None;
-    while let Ok((_, payload)) = timeout_at(end, socket.receive()).await {
-        let Ok(Opened::Word(Word::Holder(about, holder))) = message::open(&payload) else { continue };
-        if about != *node {
+    let deadline = Instant::now() + QUERY_INTERVAL;
+    let mut best: Option<Option<(Identity, bool)>> = None;
+    while let Ok((_, payload)) = timeout_at(deadline, socket.receive()).await {
+        let Ok(GossipPayload::Control(ControlMessage::NameOwner(name, owner))) = message::decode(&payload) else { continue };
+        if name != *node {
             continue;
         }
-        let better = match (&answer, &holder) {
-            (Some(Some((known, _))), Some((heard, _))) => heard.beats(known),
+        let better = match (&best, &owner) {
+            (Some(Some((current, _))), Some((candidate, _))) => candidate.supersedes(current),
             (Some(Some(_)), None) => false,
             _ => true,
         };
         if better {
-            answer = Some(holder);
+            best = Some(owner);
         }
     }
-    answer
+    best
 }

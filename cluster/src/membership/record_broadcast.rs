@@ -1,6 +1,4 @@
-//! Which news about records is new: decides what gossip passes on and what it lets end here.
-//!
-//! Called by foca for each rumour in a packet. Pure. Bounds: one entry for each name, [`NAMES_MAX`] at most.
+//! Deduplicates record broadcasts so that gossip forwards only new versions.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;
@@ -11,69 +9,68 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
 use super::Identity;
-use super::message::Rumour;
-use crate::record::DELTA_MAX;
+use super::message::RecordBroadcast;
+use crate::record::MAX_DELTA_BYTES;
 
-/// Names remembered; beyond it all are forgotten, which costs some packets and no correctness.
-const NAMES_MAX: usize = 65_536;
-/// Longest encoded rumour in bytes: a name, two numbers and a small change.
-const RUMOUR_MAX: usize = 100 + DELTA_MAX;
+/// The version table is cleared at this size, which only causes some redundant packets.
+const MAX_TRACKED_NODES: usize = 65_536;
+/// Maximum encoded size: the fixed fields plus a delta.
+const MAX_BROADCAST_BYTES: usize = 100 + MAX_DELTA_BYTES;
 
-/// The newest version heard of each process: of each name at each place.
+/// Tracks the latest record version per name and address hash.
 #[derive(Debug)]
-pub(super) struct RumourBook {
-    heard: BTreeMap<(NodeId, u32), (Incarnation, u64)>,
-    told: mpsc::Sender<Rumour>,
+pub(super) struct RecordBroadcastHandler {
+    latest: BTreeMap<(NodeId, u32), (Incarnation, u64)>,
+    tx: mpsc::Sender<RecordBroadcast>,
 }
 
-/// A rumour replaces older ones about the same process, or about an earlier life, among those still to be passed on.
+/// Invalidates queued broadcasts of an older version or incarnation.
 #[derive(Debug)]
-pub(super) struct RumourKey(Rumour);
+pub(super) struct BroadcastKey(RecordBroadcast);
 
-impl Invalidates for RumourKey {
+impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
         let (new, old) = (&self.0, &other.0);
-        let same = new.incarnation == old.incarnation && new.place == old.place && new.version >= old.version;
+        let same = new.incarnation == old.incarnation && new.addr_hash == old.addr_hash && new.version >= old.version;
         new.node == old.node && (same || new.incarnation > old.incarnation)
     }
 }
 
-impl RumourBook {
-    /// New ones are told to the other end of `told`, which the driver empties after each call.
-    pub(super) fn new(told: mpsc::Sender<Rumour>) -> Self {
-        Self { heard: BTreeMap::new(), told }
+impl RecordBroadcastHandler {
+    /// New broadcasts are delivered to `tx`, which the driver drains after each call.
+    pub(super) fn new(tx: mpsc::Sender<RecordBroadcast>) -> Self {
+        Self { latest: BTreeMap::new(), tx }
     }
 }
 
-/// Something else than a rumour.
 #[derive(Debug, thiserror::Error)]
-#[error("not a rumour")]
-pub(super) struct NoRumour;
+#[error("invalid record broadcast")]
+pub(super) struct InvalidBroadcast;
 
-impl BroadcastHandler<Identity> for RumourBook {
-    type Key = RumourKey;
-    type Error = NoRumour;
+impl BroadcastHandler<Identity> for RecordBroadcastHandler {
+    type Key = BroadcastKey;
+    type Error = InvalidBroadcast;
 
-    fn receive_item(&mut self, data: &[u8], sender: Option<&Identity>) -> Result<Option<RumourKey>, NoRumour> {
-        if data.len() > RUMOUR_MAX {
-            return Err(NoRumour);
+    fn receive_item(&mut self, data: &[u8], sender: Option<&Identity>) -> Result<Option<BroadcastKey>, InvalidBroadcast> {
+        if data.len() > MAX_BROADCAST_BYTES {
+            return Err(InvalidBroadcast);
         }
-        let rumour: Rumour = rmp_serde::from_slice(data).map_err(|_| NoRumour)?;
-        let age = (rumour.incarnation, rumour.version);
-        let process = (rumour.node.clone(), rumour.place);
-        if self.heard.get(&process).is_some_and(|heard| *heard >= age) {
+        let broadcast: RecordBroadcast = rmp_serde::from_slice(data).map_err(|_| InvalidBroadcast)?;
+        let version = (broadcast.incarnation, broadcast.version);
+        let process = (broadcast.node.clone(), broadcast.addr_hash);
+        if self.latest.get(&process).is_some_and(|latest| *latest >= version) {
             return Ok(None);
         }
-        if self.heard.len() >= NAMES_MAX {
-            self.heard.clear();
+        if self.latest.len() >= MAX_TRACKED_NODES {
+            self.latest.clear();
         }
-        self.heard.insert(process, age);
-        // The driver holds the receiver for as long as it holds this book.
-        let teller = sender.and_then(|sender| sender.node.clone());
-        if self.told.send(Rumour { teller, ..rumour.clone() }).is_err() {
-            return Err(NoRumour);
+        self.latest.insert(process, version);
+        // The driver owns both this handler and the receiver, so the channel stays open.
+        let sender = sender.and_then(|sender| sender.node.clone());
+        if self.tx.send(RecordBroadcast { sender, ..broadcast.clone() }).is_err() {
+            return Err(InvalidBroadcast);
         }
-        Ok(Some(RumourKey(rumour)))
+        Ok(Some(BroadcastKey(broadcast)))
     }
 }
 
@@ -82,29 +79,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_newer_versions_are_passed_on() {
-        let (told, heard) = mpsc::channel();
-        let mut book = RumourBook::new(told);
+    fn only_newer_versions_are_forwarded() {
+        let (tx, rx) = mpsc::channel();
+        let mut handler = RecordBroadcastHandler::new(tx);
         let node = NodeId::new("w1").expect("name");
-        let mut offer_at = |place, incarnation, version| {
+        let mut offer_at = |addr_hash, incarnation, version| {
             let (node, incarnation) = (node.clone(), Incarnation(incarnation));
-            let rumour = Rumour { node, incarnation, place, version, delta: None, teller: None };
-            book.receive_item(&rmp_serde::to_vec(&rumour).expect("encodes"), None).expect("a rumour").is_some()
+            let broadcast = RecordBroadcast { node, incarnation, addr_hash, version, delta: None, sender: None };
+            handler.receive_item(&rmp_serde::to_vec(&broadcast).expect("encodes"), None).expect("valid broadcast").is_some()
         };
         let mut offer = |incarnation, version| offer_at(5, incarnation, version);
-        let passed = [offer(1, 1), offer(1, 1), offer(1, 3), offer(1, 2), offer(2, 1), offer(1, 9)];
-        assert_eq!(passed, [true, false, true, false, true, false]);
-        assert!(offer_at(6, 2, 1) && !offer_at(6, 2, 1), "another process of the name in the same life");
-        assert_eq!(heard.try_iter().count(), 4);
-        assert!(book.receive_item(b"\xc1 no", None).is_err());
-        let longest = Rumour {
+        let forwarded = [offer(1, 1), offer(1, 1), offer(1, 3), offer(1, 2), offer(2, 1), offer(1, 9)];
+        assert_eq!(forwarded, [true, false, true, false, true, false]);
+        assert!(offer_at(6, 2, 1) && !offer_at(6, 2, 1), "same name and incarnation at another address");
+        assert_eq!(rx.try_iter().count(), 4);
+        assert!(handler.receive_item(b"\xc1 no", None).is_err());
+        let longest = RecordBroadcast {
             node: NodeId::new(&"x".repeat(48)).expect("name"),
             incarnation: Incarnation(u64::MAX - 1),
-            place: u32::MAX,
+            addr_hash: u32::MAX,
             version: u64::MAX,
             delta: None,
-            teller: None,
+            sender: None,
         };
-        assert!(rmp_serde::to_vec(&longest).expect("encodes").len() <= RUMOUR_MAX - DELTA_MAX);
+        assert!(rmp_serde::to_vec(&longest).expect("encodes").len() <= MAX_BROADCAST_BYTES - MAX_DELTA_BYTES);
     }
 }

@@ -1,12 +1,8 @@
-//! Whether a member that gossip cannot reach lives: looked for over TCP, as cheaply as that can be done.
+//! TCP fallback probes for members that do not ack over UDP.
 //!
-//! A knock is a TCP connection and nothing else: the host says whether anybody listens. A visit asks over the link or the
-//! session that connects the two nodes already, and only without one makes a TLS handshake. Handshakes cost processor time on
-//! both sides, and busy processors are what makes members look dead: so there are few of them at a time, with a pause
-//! between, which grows while they are in vain.
-//!
-//! Run in tasks of the Membership actor. Bounds: [`KNOCKS_MAX`] knocks and [`HANDSHAKES_MAX`] handshakes at a time,
-//! [`VISIT_TIME`] each.
+//! A connect probe only tests whether the port is open. A ping uses an existing link or session,
+//! and otherwise a TLS handshake. Handshakes cost CPU on both sides, and CPU starvation causes
+//! false positives, so they have a concurrency limit and exponential backoff.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,157 +19,157 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::driver::Look;
+use super::driver::TcpProbeKind;
 use super::driver::Peer;
-use super::driver::Proof;
-use super::driver::VERIFY_MAX;
-use super::tcp_tasks::addressed;
-use super::tcp_tasks::for_address;
-use crate::control::Caller;
-use crate::control::Ops;
+use super::driver::TcpProbeResult;
+use super::driver::TCP_PROBE_TIMEOUT;
+use super::tcp_tasks::with_destination;
+use super::tcp_tasks::strip_destination;
+use crate::control::ControlCaller;
+use crate::control::OpRegistry;
 use crate::security::Alpn;
-use crate::security::Tls;
+use crate::security::ClusterTls;
 use crate::security::TlsError;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// The operation by which a node shows that it is there.
-pub(super) const OP_HERE: &str = "membership/here";
-/// A little less than the driver waits, so that the answer is not late.
-const VISIT_TIME: Duration = Duration::from_millis(VERIFY_MAX.as_millis() as u64 - 100);
-const KNOCKS_MAX: usize = 16;
-const HANDSHAKES_MAX: usize = 2;
-/// Between the beginnings of two handshakes: after one that told something, and at most.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// RPC operation for liveness pings.
+pub(super) const OP_PING: &str = "membership/here";
+/// Slightly below the driver's timeout, so that the result arrives in time.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(TCP_PROBE_TIMEOUT.as_millis() as u64 - 100);
+const MAX_CONNECT_PROBES: usize = 16;
+const MAX_HANDSHAKES: usize = 2;
+/// Minimum and maximum interval between handshake starts.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 
-/// Looks for a member over TCP; `None`: that has shown nothing, or there are too many looks already.
-pub type Visit = Arc<dyn Fn(Peer, Look) -> BoxFuture<'static, Option<Proof>> + Send + Sync>;
+/// Probes a member over TCP. Returns `None` if the probe is inconclusive or was throttled.
+pub type TcpProber = Arc<dyn Fn(Peer, TcpProbeKind) -> BoxFuture<'static, Option<TcpProbeResult>> + Send + Sync>;
 
-/// Asks a member, over what connects it with this node already, whether it is there: whether it has answered in time.
-/// `None`: nothing connects them.
-pub type Ask = Arc<dyn Fn(Peer, Duration) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
+/// Pings a member over an existing connection. Returns whether it responded in time, or `None`
+/// without a connection.
+pub type ConnectionPinger = Arc<dyn Fn(Peer, Duration) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
 
-/// Visits in each of these ways, the cheapest first, then by a handshake.
+/// Creates a prober that tries `pingers` in order and falls back to a TLS handshake.
 #[must_use]
-pub fn visits(ways: Vec<Ask>, tls: Tls) -> Visit {
-    let (ways, pace) = (Arc::new(ways), Pace::default());
-    let knocks = Arc::new(Semaphore::new(KNOCKS_MAX));
-    Arc::new(move |peer, look| {
-        let (ways, pace, knocks, tls) = (ways.clone(), pace.clone(), knocks.clone(), tls.clone());
+pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpProber {
+    let (pingers, limiter) = (Arc::new(pingers), HandshakeLimiter::default());
+    let connect_permits = Arc::new(Semaphore::new(MAX_CONNECT_PROBES));
+    Arc::new(move |peer, kind| {
+        let (pingers, limiter, connect_permits, tls) = (pingers.clone(), limiter.clone(), connect_permits.clone(), tls.clone());
         Box::pin(async move {
-            match look {
-                Look::Knock => {
-                    let _one = knocks.try_acquire().ok()?;
-                    knock(peer.address).await
+            match kind {
+                TcpProbeKind::Connect => {
+                    let _permit = connect_permits.try_acquire().ok()?;
+                    probe_connect(peer.address).await
                 }
-                Look::Visit => {
-                    for way in ways.iter() {
-                        if let Some(answered) = way(peer.clone(), VISIT_TIME).await {
-                            return Some(if answered { Proof::Alive } else { Proof::Silent });
+                TcpProbeKind::Ping => {
+                    for pinger in pingers.iter() {
+                        if let Some(responded) = pinger(peer.clone(), ATTEMPT_TIMEOUT).await {
+                            return Some(if responded { TcpProbeResult::Alive } else { TcpProbeResult::NoResponse });
                         }
                     }
-                    let place = pace.take(Instant::now())?;
-                    let proof = shake_hands(&tls, &peer).await;
-                    place.found(proof);
-                    Some(proof)
+                    let permit = limiter.try_acquire(Instant::now())?;
+                    let result = probe_handshake(&tls, &peer).await;
+                    permit.record_result(result);
+                    Some(result)
                 }
             }
         })
     })
 }
 
-async fn knock(address: SocketAddr) -> Option<Proof> {
-    match timeout(VISIT_TIME, TcpStream::connect(address)).await {
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Some(Proof::Refused),
+async fn probe_connect(address: SocketAddr) -> Option<TcpProbeResult> {
+    match timeout(ATTEMPT_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Some(TcpProbeResult::Refused),
         _ => None,
     }
 }
 
-/// Ends well only if a process with the cluster key answers under the member's name, and answers now. Nothing is said
-/// after it.
-async fn shake_hands(tls: &Tls, peer: &Peer) -> Proof {
-    let handshake = tls.connect(peer.address, Some(&peer.node), Alpn::Link, VISIT_TIME);
-    match timeout(VISIT_TIME, handshake).await {
-        Ok(Ok(_connection)) => Proof::Alive,
-        Ok(Err(TlsError::Connect(_, error))) if error.kind() == io::ErrorKind::ConnectionRefused => Proof::Refused,
+/// Succeeds only if the peer authenticates with the cluster key under the expected name. Sends no
+/// data.
+async fn probe_handshake(tls: &ClusterTls, peer: &Peer) -> TcpProbeResult {
+    let handshake = tls.connect(peer.address, Some(&peer.node), Alpn::Link, ATTEMPT_TIMEOUT);
+    match timeout(ATTEMPT_TIMEOUT, handshake).await {
+        Ok(Ok(_connection)) => TcpProbeResult::Alive,
+        Ok(Err(TlsError::Connect(_, error))) if error.kind() == io::ErrorKind::ConnectionRefused => TcpProbeResult::Refused,
         Ok(Err(error)) => {
-            tracing::debug!(node = %peer.node, %error, "a visit was in vain");
-            Proof::Silent
+            tracing::debug!(node = %peer.node, %error, "TLS handshake probe failed");
+            TcpProbeResult::NoResponse
         }
-        Err(_) => Proof::Silent,
+        Err(_) => TcpProbeResult::NoResponse,
     }
 }
 
-/// Asks over an actor session where `is_open` says that there is one.
+/// Creates a pinger that uses the peer's actor session if one is open.
 #[must_use]
-pub fn ask_by_session(caller: Caller, is_open: Arc<dyn Fn(&Peer) -> bool + Send + Sync>) -> Ask {
+pub fn session_pinger(caller: ControlCaller, is_open: Arc<dyn Fn(&Peer) -> bool + Send + Sync>) -> ConnectionPinger {
     Arc::new(move |peer, limit| {
         if !is_open(&peer) {
             return Box::pin(std::future::ready(None));
         }
-        let asked = caller(peer.node.clone(), OP_HERE, addressed(peer.address, &[]), limit);
+        let response = caller(peer.node.clone(), OP_PING, with_destination(peer.address, &[]), limit);
         Box::pin(async move {
-            match asked.await {
+            match response.await {
                 Ok(_) => Some(true),
-                // It broke, which may be the session's own fault.
-                Err(fault) if fault.kind == FaultKind::Unavailable => None,
+                // A broken session is not evidence that the peer failed.
+                Err(error) if error.kind == RpcErrorKind::Unavailable => None,
                 Err(_) => Some(false),
             }
         })
     })
 }
 
-/// Answers [`OP_HERE`] as the node at `own`.
-pub(super) fn serve_here(ops: &Ops, own: SocketAddr) {
-    let here = move |body: &Bytes| match for_address(own, body) {
+/// Registers the [`OP_PING`] handler.
+pub(super) fn register_ping_handler(ops: &OpRegistry, local_address: SocketAddr) {
+    let handler = move |body: &Bytes| match strip_destination(local_address, body) {
         Some(_) => Ok(Bytes::new()),
-        None => Err(Fault::new(FaultKind::NotFound, format!("this is the node at {own}, and another one was asked"))),
+        None => Err(RpcError::new(RpcErrorKind::NotFound, format!("request for another node was received at {local_address}"))),
     };
-    ops.serve(OP_HERE, Arc::new(move |_from, body| Box::pin(std::future::ready(here(&body)))));
+    ops.serve(OP_PING, Arc::new(move |_from, body| Box::pin(std::future::ready(handler(&body)))));
 }
 
-/// When the next handshake may begin.
+/// Concurrency limit and backoff for handshake probes.
 #[derive(Debug, Clone, Default)]
-struct Pace(Arc<Mutex<Paced>>);
+struct HandshakeLimiter(Arc<Mutex<LimiterState>>);
 
 #[derive(Debug, Default)]
-struct Paced {
+struct LimiterState {
     running: usize,
-    pause: Duration,
+    backoff: Duration,
     next: Option<Instant>,
 }
 
-/// A handshake that may run. Dropped, it is over.
+/// Releases its concurrency slot on drop.
 #[derive(Debug)]
-struct Place(Pace);
+struct HandshakePermit(HandshakeLimiter);
 
-impl Pace {
-    fn take(&self, now: Instant) -> Option<Place> {
-        let mut paced = self.lock();
-        if paced.running >= HANDSHAKES_MAX || paced.next.is_some_and(|next| now < next) {
+impl HandshakeLimiter {
+    fn try_acquire(&self, now: Instant) -> Option<HandshakePermit> {
+        let mut state = self.lock();
+        if state.running >= MAX_HANDSHAKES || state.next.is_some_and(|next| now < next) {
             return None;
         }
-        paced.running += 1;
-        paced.next = Some(now + paced.pause.max(PAUSE.0));
-        Some(Place(self.clone()))
+        state.running += 1;
+        state.next = Some(now + state.backoff.max(BACKOFF_RANGE.0));
+        Some(HandshakePermit(self.clone()))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Paced> {
+    fn lock(&self) -> MutexGuard<'_, LimiterState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Place {
-    fn found(&self, proof: Proof) {
-        let mut paced = self.0.lock();
-        paced.pause = match proof {
-            Proof::Silent => (paced.pause.max(PAUSE.0) * 2).min(PAUSE.1),
-            Proof::Alive | Proof::Refused => PAUSE.0,
+impl HandshakePermit {
+    fn record_result(&self, result: TcpProbeResult) {
+        let mut state = self.0.lock();
+        state.backoff = match result {
+            TcpProbeResult::NoResponse => (state.backoff.max(BACKOFF_RANGE.0) * 2).min(BACKOFF_RANGE.1),
+            TcpProbeResult::Alive | TcpProbeResult::Refused => BACKOFF_RANGE.0,
         };
     }
 }
 
-impl Drop for Place {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         self.0.lock().running -= 1;
     }
@@ -184,24 +180,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handshakes_are_few_and_rarer_while_they_are_in_vain() {
-        let (pace, mut now) = (Pace::default(), Instant::now());
-        let first = pace.take(now).expect("the first one");
-        assert!(pace.take(now).is_none(), "not at once");
-        let second = pace.take(now + PAUSE.0).expect("a second one");
-        assert!(pace.take(now + 9 * PAUSE.0).is_none(), "two at a time");
+    fn handshakes_are_limited_and_back_off_on_failure() {
+        let (limiter, mut now) = (HandshakeLimiter::default(), Instant::now());
+        let first = limiter.try_acquire(now).expect("the first one");
+        assert!(limiter.try_acquire(now).is_none(), "minimum interval applies");
+        let second = limiter.try_acquire(now + BACKOFF_RANGE.0).expect("a second one");
+        assert!(limiter.try_acquire(now + 9 * BACKOFF_RANGE.0).is_none(), "two at a time");
         drop(second);
-        first.found(Proof::Silent);
+        first.record_result(TcpProbeResult::NoResponse);
         drop(first);
-        now += 9 * PAUSE.0;
-        let third = pace.take(now).expect("a third one");
-        third.found(Proof::Silent);
+        now += 9 * BACKOFF_RANGE.0;
+        let third = limiter.try_acquire(now).expect("a third one");
+        third.record_result(TcpProbeResult::NoResponse);
         drop(third);
-        assert!(pace.take(now + PAUSE.0).is_none());
-        let fourth = pace.take(now + 2 * PAUSE.0).expect("after the longer pause");
-        fourth.found(Proof::Alive);
+        assert!(limiter.try_acquire(now + BACKOFF_RANGE.0).is_none());
+        let fourth = limiter.try_acquire(now + 2 * BACKOFF_RANGE.0).expect("backoff has elapsed");
+        fourth.record_result(TcpProbeResult::Alive);
         drop(fourth);
-        assert!(pace.take(now + 7 * PAUSE.0).is_some());
-        assert!(pace.take(now + 8 * PAUSE.0).is_some(), "the pause is short again");
+        assert!(limiter.try_acquire(now + 7 * BACKOFF_RANGE.0).is_some());
+        assert!(limiter.try_acquire(now + 8 * BACKOFF_RANGE.0).is_some(), "success resets the backoff");
     }
 }

@@ -1,7 +1,4 @@
-//! How fast gossip probes, suspects and spreads, by the size of the cluster.
-//!
-//! Called by the driver at start and whenever the cluster leaves its size class. Pure: one table, for 3 to 10,000 nodes
-//! and more.
+//! SWIM timing and retransmission parameters by cluster size.
 
 use std::num::NonZeroU8;
 use std::num::NonZeroUsize;
@@ -10,121 +7,119 @@ use std::time::Duration;
 use foca::Config;
 use foca::PeriodicParams;
 
-use crate::security::DATAGRAM_MAX;
+use crate::security::MAX_DATAGRAM_BYTES;
 use crate::security::SEAL_OVERHEAD;
 
-/// One probe of one member in each period. The same at every size, because foca cannot change it while it runs.
+/// SWIM protocol period. Independent of cluster size because foca cannot change it at runtime.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);
-/// A member that has not answered for this long is probed through others.
+/// Time without an ack before indirect probes are sent.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(150);
-/// Largest packet: a datagram less the seal and the byte that tells messages apart.
-pub(super) const PACKET_MAX: usize = DATAGRAM_MAX - SEAL_OVERHEAD - 1;
-/// What foca may fill of it, with rumours about records. The rest is for news about members.
-const FOCA_PACKET_MAX: usize = PACKET_MAX * 2 / 3;
-/// Down members are remembered this long, so that late news about them is known to be late.
-pub(super) const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 3600);
-/// A cluster leaves its class downwards only below this share of the class's lower bound, so that a size at the bound
-/// does not flap.
+/// Datagram size minus the encryption overhead and the tag byte.
+pub(super) const MAX_PACKET_BYTES: usize = MAX_DATAGRAM_BYTES - SEAL_OVERHEAD - 1;
+/// Space that foca may fill, including record broadcasts. The rest is reserved for member updates.
+const MAX_FOCA_PACKET_BYTES: usize = MAX_PACKET_BYTES * 2 / 3;
+/// How long down members are retained in order to recognize stale updates.
+pub(super) const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
+/// A cluster moves to a smaller class only below this fraction of the boundary, to prevent
+/// flapping.
 const HYSTERESIS: (usize, usize) = (4, 5);
 
-/// What depends on the size of the cluster.
+/// Parameters for one range of cluster sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Class {
-    /// The largest cluster of this class.
-    upto: usize,
-    /// From the first unanswered probe of a member to its death. A member has this long to answer at all, by any way;
-    /// a process that stands still for less is not declared down.
-    pub(super) suspicion: Duration,
-    /// How often each node passes on a death, a suspicion or a refutation. About 4 log10(n), as in SWIM with some
-    /// more for lost packets.
-    pub(super) tell: u8,
-    /// How often each node passes on a join: less in large clusters, where many join at once and the exchange of
-    /// states finds what was missed.
-    pub(super) tell_joins: u8,
-    /// Between two rounds of gossip while there is news. What is told is bounded by the numbers above, so a
-    /// faster round costs packets and not bytes; only the speed differs.
-    pub(super) gossip: Duration,
-    /// Between two exchanges of states, on average. What gossip missed is missed by a handful of nodes in thousands:
-    /// of 10,000 that joined within 100 s, three each missed one newcomer. This bounds how long they go on missing it.
-    pub(super) exchange: Duration,
-    /// Between two announcements to a random member, for clusters that lost sight of each other.
-    announce: Duration,
+pub(super) struct SizeClass {
+    max_members: usize,
+    /// Time from the first missed ack until a member is declared down. Shorter pauses are
+    /// tolerated.
+    pub(super) suspicion_timeout: Duration,
+    /// Transmissions per node of a down report, suspicion or refutation: about 4 log10(n), as in
+    /// SWIM, plus a margin for loss.
+    pub(super) max_transmits: u8,
+    /// Transmissions per node of a join. Lower in large clusters, where joins come in bursts and
+    /// push/pull fills the gaps.
+    pub(super) max_join_transmits: u8,
+    /// Interval between gossip rounds while updates are pending. Transmit limits bound the bytes,
+    /// so a shorter interval only adds packets.
+    pub(super) gossip_interval: Duration,
+    /// Mean interval between syncs, which bounds how long a missed update stays missing. Misses are
+    /// rare: of 10,000 nodes joining within 100 s, three missed one join each.
+    pub(super) push_pull_interval: Duration,
+    /// Interval between announcements to a random member, which merge diverged views.
+    announce_interval: Duration,
 }
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-const CLASSES: [Class; 4] = [
-    Class {
-        upto: 50,
-        suspicion: ms(2000),
-        tell: 12,
-        tell_joins: 12,
-        gossip: ms(50),
-        exchange: ms(30_000),
-        announce: ms(30_000),
+const SIZE_CLASSES: [SizeClass; 4] = [
+    SizeClass {
+        max_members: 50,
+        suspicion_timeout: ms(2000),
+        max_transmits: 12,
+        max_join_transmits: 12,
+        gossip_interval: ms(50),
+        push_pull_interval: ms(30_000),
+        announce_interval: ms(30_000),
     },
-    Class {
-        upto: 200,
-        suspicion: ms(2000),
-        tell: 16,
-        tell_joins: 12,
-        gossip: ms(100),
-        exchange: ms(30_000),
-        announce: ms(30_000),
+    SizeClass {
+        max_members: 200,
+        suspicion_timeout: ms(2000),
+        max_transmits: 16,
+        max_join_transmits: 12,
+        gossip_interval: ms(100),
+        push_pull_interval: ms(30_000),
+        announce_interval: ms(30_000),
     },
-    Class {
-        upto: 2000,
-        suspicion: ms(4000),
-        tell: 20,
-        tell_joins: 10,
-        gossip: ms(200),
-        exchange: ms(45_000),
-        announce: ms(60_000),
+    SizeClass {
+        max_members: 2000,
+        suspicion_timeout: ms(4000),
+        max_transmits: 20,
+        max_join_transmits: 10,
+        gossip_interval: ms(200),
+        push_pull_interval: ms(45_000),
+        announce_interval: ms(60_000),
     },
-    Class {
-        upto: usize::MAX,
-        suspicion: ms(6000),
-        tell: 24,
-        tell_joins: 6,
-        gossip: ms(200),
-        exchange: ms(45_000),
-        announce: ms(120_000),
+    SizeClass {
+        max_members: usize::MAX,
+        suspicion_timeout: ms(6000),
+        max_transmits: 24,
+        max_join_transmits: 6,
+        gossip_interval: ms(200),
+        push_pull_interval: ms(45_000),
+        announce_interval: ms(120_000),
     },
 ];
 
-/// The class of a cluster of `members`, this node included, that was in class `now`.
+/// Returns the size class for `members` nodes, including this one, with hysteresis relative to
+/// `current`.
 #[must_use]
-pub(super) fn class(members: usize, now: usize) -> usize {
-    let of = |members: usize| CLASSES.iter().position(|class| members <= class.upto).unwrap_or(CLASSES.len() - 1);
-    let (up, down) = (of(members), of(members.saturating_mul(HYSTERESIS.1) / HYSTERESIS.0));
-    if up > now { up } else { down.min(now) }
+pub(super) fn size_class(members: usize, current: usize) -> usize {
+    let class_for = |members: usize| SIZE_CLASSES.iter().position(|class| members <= class.max_members).unwrap_or(SIZE_CLASSES.len() - 1);
+    let (up, down) = (class_for(members), class_for(members.saturating_mul(HYSTERESIS.1) / HYSTERESIS.0));
+    if up > current { up } else { down.min(current) }
 }
 
-/// The settings of a class.
 #[must_use]
-pub(super) fn settings(class: usize) -> &'static Class {
-    &CLASSES[class.min(CLASSES.len() - 1)]
+pub(super) fn settings(class: usize) -> &'static SizeClass {
+    &SIZE_CLASSES[class.min(SIZE_CLASSES.len() - 1)]
 }
 
-/// The settings of a class for foca.
 #[must_use]
-pub(super) fn config(class: usize) -> Config {
-    let Class { tell, suspicion, announce, .. } = *settings(class);
+pub(super) fn foca_config(class: usize) -> Config {
+    let SizeClass { max_transmits, suspicion_timeout, announce_interval, .. } = *settings(class);
     Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
         num_indirect_probes: at_least_one(3),
-        max_transmissions: NonZeroU8::new(tell).unwrap_or(NonZeroU8::MIN),
-        suspect_to_down_after: suspicion,
-        remove_down_after: Some(REMEMBER_DOWN),
-        max_packet_size: at_least_one(FOCA_PACKET_MAX),
+        max_transmissions: NonZeroU8::new(max_transmits).unwrap_or(NonZeroU8::MIN),
+        suspect_to_down_after: suspicion_timeout,
+        remove_down_after: Some(TOMBSTONE_TTL),
+        max_packet_size: at_least_one(MAX_FOCA_PACKET_BYTES),
         notify_down_members: true,
-        periodic_announce: Some(PeriodicParams { frequency: announce, num_members: at_least_one(1) }),
-        // The driver announces to down members itself: foca stops doing so when a node is all alone.
+        periodic_announce: Some(PeriodicParams { frequency: announce_interval, num_members: at_least_one(1) }),
+        // The driver announces to down members, because foca stops doing so once it has no peers.
         periodic_announce_to_down_members: None,
-        // The driver holds the news about members, so it decides when there is something to say.
+        // The driver owns the broadcast queue, so it schedules gossip rounds.
         periodic_gossip: None,
     }
 }
@@ -138,23 +133,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn larger_clusters_suspect_longer_and_never_probe_differently() {
-        assert_eq!((class(1, 0), class(50, 0), class(51, 0), class(100_000, 0)), (0, 0, 1, 3));
-        for class in 0..CLASSES.len() - 1 {
-            let (one, next) = (config(class), config(class + 1));
-            assert!(one.suspect_to_down_after <= next.suspect_to_down_after);
-            assert_eq!((one.probe_period, one.probe_rtt), (next.probe_period, next.probe_rtt));
-            assert!(one.suspect_to_down_after > 2 * one.probe_period, "a suspect has time to refute");
+    fn suspicion_timeout_grows_with_size_but_probe_timing_is_fixed() {
+        assert_eq!((size_class(1, 0), size_class(50, 0), size_class(51, 0), size_class(100_000, 0)), (0, 0, 1, 3));
+        for class in 0..SIZE_CLASSES.len() - 1 {
+            let (smaller, larger) = (foca_config(class), foca_config(class + 1));
+            assert!(smaller.suspect_to_down_after <= larger.suspect_to_down_after);
+            assert_eq!((smaller.probe_period, smaller.probe_rtt), (larger.probe_period, larger.probe_rtt));
+            assert!(smaller.suspect_to_down_after > 2 * smaller.probe_period, "a suspect has time to refute");
         }
     }
 
     #[test]
-    fn a_size_at_the_bound_does_not_flap() {
-        let mut now = class(51, 0);
+    fn size_class_does_not_flap_at_boundary() {
+        let mut current = size_class(51, 0);
         for members in [50, 51, 49, 41, 51] {
-            now = class(members, now);
-            assert_eq!(now, 1, "{members}");
+            current = size_class(members, current);
+            assert_eq!(current, 1, "{members}");
         }
-        assert_eq!((class(39, now), class(3, 3), class(201, 1), class(199, 2)), (0, 0, 2, 2));
+        assert_eq!((size_class(39, current), size_class(3, 3), size_class(201, 1), size_class(199, 2)), (0, 0, 2, 2));
     }
 }

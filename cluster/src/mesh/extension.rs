@@ -1,4 +1,5 @@
-//! Support for layers built on a node, such as `starling-sdk`: per-node state, a shutdown hook and weak handles.
+//! Support for layers built on a node, such as `starling-sdk`: per-node state, a shutdown hook and
+//! weak handles.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::transport::stream::StreamError;
 
 /// Per-node state of a higher layer, keyed by type. See [`Mesh::extension`].
 pub trait Extension: Any + Send + Sync {
-    /// Runs at the start of [`Mesh::leave`], while the node is still a member. Must finish within the timeout.
+    /// Runs at the start of [`Mesh::leave`], while the node is still a member. Must finish within
+    /// the timeout.
     fn before_leave<'a>(&'a self, _mesh: &'a Mesh, _timeout: Duration) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
@@ -37,57 +39,57 @@ impl Extensions {
     }
 }
 
-/// A handle that keeps no node alive; for handlers that the node itself holds.
+/// Weak reference to a [`Mesh`]. Avoids reference cycles in handlers that the node owns.
 #[derive(Clone)]
 pub struct WeakMesh(Weak<Inner>);
 
 impl WeakMesh {
-    /// The node, while somebody holds it.
+    /// Returns the node unless every [`Mesh`] handle has been dropped.
     pub fn upgrade(&self) -> Option<Mesh> {
         self.0.upgrade().map(|inner| Mesh { inner })
     }
 }
 
 impl Mesh {
-    /// The same node, not kept alive.
+    /// Returns a weak reference to this node.
     pub fn downgrade(&self) -> WeakMesh {
         WeakMesh(Arc::downgrade(&self.inner))
     }
 
-    /// The snapshot with this node's record as it is this moment: what was just published is in it already.
-    pub fn current(&self) -> Arc<Snapshot> {
-        let (snapshot, own) = (self.snapshot(), self.inner.directory.own());
-        let found = snapshot.nodes.binary_search_by(|view| view.record.node.cmp(&own.node));
-        let behind = |at: &usize| snapshot.nodes[*at].record.version != own.version;
-        let Some(at) = found.ok().filter(behind) else { return snapshot };
+    /// Returns a directory snapshot with read-your-writes consistency for this node's record.
+    pub fn current_snapshot(&self) -> Arc<Snapshot> {
+        let (snapshot, local) = (self.snapshot(), self.inner.directory.local_record());
+        let found = snapshot.nodes.binary_search_by(|view| view.record.node.cmp(&local.node));
+        let is_stale = |index: &usize| snapshot.nodes[*index].record.version != local.version;
+        let Some(index) = found.ok().filter(is_stale) else { return snapshot };
         let mut current = Snapshot::clone(&snapshot);
-        current.nodes[at].record = own;
+        current.nodes[index].record = local;
         Arc::new(current)
     }
 
-    /// This node's record as it is now.
-    pub fn own_record(&self) -> Arc<NodeRecord> {
-        self.inner.directory.own()
+    /// Returns this node's latest record.
+    pub fn local_record(&self) -> Arc<NodeRecord> {
+        self.inner.directory.local_record()
     }
 
-    /// Whether a node lives in this incarnation as far as this one knows: what [`Mesh::open`] would refuse at once.
-    pub fn lives(&self, node: &NodeId, incarnation: Incarnation) -> Result<(), StreamError> {
-        let own = (*node == self.inner.node).then_some(self.inner.incarnation);
-        match own.or_else(|| self.inner.connector.known_incarnation(node)) {
-            None => Err(self.inner.connector.not_a_member(node)),
+    /// Checks against the local directory that `node` is a member and `incarnation` is not stale.
+    pub fn check_alive(&self, node: &NodeId, incarnation: Incarnation) -> Result<(), StreamError> {
+        let local = (*node == self.inner.node).then_some(self.inner.incarnation);
+        match local.or_else(|| self.inner.connector.known_incarnation(node)) {
+            None => Err(self.inner.connector.non_member_error(node)),
             Some(current) if incarnation < current => {
-                Err(StreamError::Stale { node: node.clone(), wanted: incarnation, current })
+                Err(StreamError::Stale { node: node.clone(), requested: incarnation, current })
             }
             Some(_) => Ok(()),
         }
     }
 
-    /// Resolves when the node has ended, by whatever way.
-    pub async fn ended(&self) {
-        self.inner.root.ended().await;
+    /// Resolves when the node has stopped for any reason.
+    pub async fn stopped(&self) {
+        self.inner.root.stopped().await;
     }
 
-    /// Runs a task in the node's set of handlers; false when it is full or closed.
+    /// Spawns a task in the node's handler set. Returns `false` if the set is full or closed.
     pub fn spawn_handler(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         self.inner.connector.handlers.spawn(task)
     }

@@ -1,4 +1,4 @@
-//! Why a node cannot go on, and how its owner hears of it.
+//! Unrecoverable node failures.
 
 use std::net::SocketAddr;
 
@@ -7,58 +7,58 @@ use starling_ids::NodeId;
 use thiserror::Error;
 
 use super::Mesh;
-use crate::membership::Outranked;
+use crate::membership::NameConflict;
 
-/// Why a node cannot go on.
+/// An error that requires the node to shut down.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Failed {
-    /// More failures than the root of its actor tree allows.
-    #[error("the actor tree has ended")]
-    Tree,
-    /// Another node lives under its name.
-    #[error("the name {node} is held by {}; choose another --name", holder.map_or_else(|| "another node".to_owned(), |at| format!("the node at {at}")))]
-    Taken {
-        /// The name.
+pub enum FatalError {
+    /// The root supervisor stopped, typically after exceeding its restart limit.
+    #[error("root supervisor stopped")]
+    SupervisorStopped,
+    /// Another live node has the same name.
+    #[error("the name {node} is held by {}; choose another --name", owner.map_or_else(|| "another node".to_owned(), |address| format!("the node at {address}")))]
+    NameInUse {
+        /// The conflicting name.
         node: NodeId,
-        /// Where the other one is, if that is known.
-        holder: Option<SocketAddr>,
+        /// Address of the other node, if known.
+        owner: Option<SocketAddr>,
     },
-    /// The cluster remembers a later life of this node, one that is down: this node's boot counter was lost. Above
-    /// `past` it is welcome ([`crate::membership::boot_counter::raise_above`]).
-    #[error("the cluster remembers {node} in incarnation {past}: the boot counter of this node was lost")]
-    Outlived {
-        /// The name.
+    /// The cluster knows a newer incarnation of this node that is down, so the local boot counter
+    /// was lost. The node can rejoin after [`crate::membership::boot_counter::raise_above`].
+    #[error("boot counter of {node} was lost: the cluster has already seen incarnation {last_incarnation}")]
+    StaleIncarnation {
+        /// Name of this node.
         node: NodeId,
-        /// The last life that is remembered.
-        past: Incarnation,
+        /// Highest incarnation known to the cluster.
+        last_incarnation: Incarnation,
     },
 }
 
-impl Failed {
-    fn outranked(node: &NodeId, why: &Outranked) -> Self {
-        match &why.holder {
-            Some(holder) if why.down => Self::Outlived { node: node.clone(), past: holder.incarnation },
-            holder => Self::Taken { node: node.clone(), holder: holder.as_ref().map(|holder| holder.address()) },
+impl FatalError {
+    fn from_name_conflict(node: &NodeId, conflict: &NameConflict) -> Self {
+        match &conflict.owner {
+            Some(owner) if conflict.down => Self::StaleIncarnation { node: node.clone(), last_incarnation: owner.incarnation },
+            owner => Self::NameInUse { node: node.clone(), owner: owner.as_ref().map(|owner| owner.address()) },
         }
     }
 }
 
 impl Mesh {
-    /// Resolves when the node cannot go on.
-    pub async fn failed(&self) -> Failed {
+    /// Resolves when the node encounters a fatal error.
+    pub async fn failed(&self) -> FatalError {
         let mut view = self.inner.view.clone();
-        let outranked = async {
-            match view.wait_for(|view| view.outranked.is_some()).await {
-                Ok(view) => view.outranked.clone(),
-                // The view ends with the node.
+        let name_lost = async {
+            match view.wait_for(|view| view.name_conflict.is_some()).await {
+                Ok(view) => view.name_conflict.clone(),
+                // The channel closes only on shutdown, which the other branch reports.
                 Err(_) => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = self.inner.root.ended() => Failed::Tree,
-            outranked = outranked => match outranked {
-                Some(why) => Failed::outranked(&self.inner.node, &why),
-                None => Failed::Tree,
+            () = self.inner.root.stopped() => FatalError::SupervisorStopped,
+            conflict = name_lost => match conflict {
+                Some(conflict) => FatalError::from_name_conflict(&self.inner.node, &conflict),
+                None => FatalError::SupervisorStopped,
             },
         }
     }
@@ -70,15 +70,15 @@ mod tests {
     use crate::membership::Identity;
 
     #[test]
-    fn a_past_life_that_is_down_is_no_other_node() {
+    fn down_incarnation_is_not_a_name_conflict() {
         let node = NodeId::new("w").expect("name");
-        let holder = Identity::new(node.clone(), SocketAddr::from(([10, 0, 0, 9], 7)), Incarnation(41));
-        let why = |down| Outranked { holder: Some(holder.clone()), down };
-        let past = Failed::Outlived { node: node.clone(), past: Incarnation(41) };
-        assert_eq!(Failed::outranked(&node, &why(true)), past);
-        let text = Failed::outranked(&node, &why(false)).to_string();
+        let owner = Identity::new(node.clone(), SocketAddr::from(([10, 0, 0, 9], 7)), Incarnation(41));
+        let conflict = |down| NameConflict { owner: Some(owner.clone()), down };
+        let expected = FatalError::StaleIncarnation { node: node.clone(), last_incarnation: Incarnation(41) };
+        assert_eq!(FatalError::from_name_conflict(&node, &conflict(true)), expected);
+        let text = FatalError::from_name_conflict(&node, &conflict(false)).to_string();
         assert_eq!(text, "the name w is held by the node at 10.0.0.9:7; choose another --name");
-        let unknown = Failed::outranked(&node, &Outranked { holder: None, down: false }).to_string();
+        let unknown = FatalError::from_name_conflict(&node, &NameConflict { owner: None, down: false }).to_string();
         assert_eq!(unknown, "the name w is held by another node; choose another --name");
     }
 }

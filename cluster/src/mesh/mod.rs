@@ -1,13 +1,12 @@
-//! The handle of a node: what the rest of the product and other people's programs hold.
+//! [`Mesh`], the handle to a running node: endpoints, streams, discovery and control operations.
 //!
-//! Assembles the actor tree of this crate and offers its doors: endpoints, streams, the directory, control
-//! operations. Called by roles, the gateway and the command line. Never: knows what a stream carries.
+//! The root supervisor starts its children in this order:
 //!
 //! ```text
-//! root ─ handlers ─ links ─ dialler ─ sessions ─ control ─ directory ─ membership ─ keys ─ listener ─ roles …
+//! handlers, links, dialler, sessions, control, directory, membership, keys, listener, roles...
 //! ```
 //!
-//! Children stop in reverse order, so a node falls silent in gossip while its links still carry what is left.
+//! Children stop in reverse order, so gossip stops while links can still flush remaining traffic.
 
 mod extension;
 mod fatal_error;
@@ -30,13 +29,13 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-pub use fatal_error::Failed;
+pub use fatal_error::FatalError;
 pub use self::extension::Extension;
 use self::extension::Extensions;
 pub use self::extension::WeakMesh;
-use startup::Start;
+use startup::NodeStartup;
 use crate::blobs::Blobs;
-use crate::blobs::Shelf;
+use crate::blobs::BlobCache;
 use crate::config::ClusterConfig;
 use crate::config::ConfigError;
 use crate::control::OpHandler;
@@ -45,63 +44,64 @@ use crate::discovery::DirectoryHandle;
 use crate::discovery::NodeRecord;
 use crate::discovery::PublishError;
 use crate::discovery::Snapshot;
-use crate::key_rotation::KeyRoller;
+use crate::key_rotation::KeyRotator;
 use crate::key_rotation::catch_up;
 use crate::membership::AdvertiseError;
-use crate::membership::Claim;
-use crate::membership::ClaimError;
+use crate::membership::NameClaim;
+use crate::membership::NameClaimError;
 use crate::membership::MembershipHandle;
 use crate::membership::MembershipView;
 use crate::membership::Seeds;
 use crate::membership::advertise;
 use crate::membership::bind_pair;
 use crate::membership::claim;
-use crate::security::KeyError;
-use crate::security::Keys;
-use crate::security::Tls;
+use crate::security::KeyFileError;
+use crate::security::LiveKeyRing;
+use crate::security::ClusterTls;
 use crate::security::TlsError;
-use crate::supervision::ActorBook;
-use crate::supervision::Policy;
-use crate::supervision::SuperviseError;
+use crate::supervision::ActorRegistry;
+use crate::supervision::RestartPolicy;
+use crate::supervision::SupervisorError;
 use crate::supervision::SupervisorHandle;
 use crate::transport::stream::Context;
 use crate::transport::stream::Endpoints;
-use crate::transport::stream::Fault;
-use crate::transport::stream::Opened;
+use crate::transport::stream::RpcError;
+use crate::transport::stream::OpenedStream;
 use crate::transport::stream::StreamError;
 use crate::connector::Connector;
 
-/// Gossip of clusters with other names is not authentic here; the key tells clusters apart already.
-const CLUSTER: &str = "starling";
+/// Cluster name used in gossip authentication. It is constant because the key already separates
+/// clusters.
+const CLUSTER_NAME: &str = "starling";
 
-/// Longest wait of [`Mesh::leave`] for requests and messages of programs.
-pub const LEAVE_MAX: Duration = Duration::from_secs(10);
+/// Time that [`Mesh::leave`] waits for in-flight SDK requests and messages.
+pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a node did not start.
+/// Error returned when a node fails to start.
 #[derive(Debug, Error)]
 pub enum ClusterError {
-    /// A setting cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// There is no key, or its file cannot be used.
+    /// The cluster key is missing or its file is unusable.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    Key(#[from] KeyFileError),
     /// The port could not be bound for TCP and UDP.
     #[error("cannot listen on {0} (TCP and UDP): {1}")]
     Bind(SocketAddr, std::io::Error),
-    /// No address that others can dial.
+    /// No routable address could be advertised.
     #[error(transparent)]
     Advertise(#[from] AdvertiseError),
-    /// The name is taken, or the boot counter could not be raised.
+    /// The node name is in use, or the boot counter could not be incremented.
     #[error(transparent)]
-    Claim(#[from] ClaimError),
-    /// This process's certificates could not be made.
+    Claim(#[from] NameClaimError),
+    /// TLS certificate generation failed.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// An actor did not start.
+    /// An actor failed to start.
     #[error(transparent)]
-    Actor(#[from] SuperviseError),
-    /// A fixed name was refused; cannot happen.
+    Actor(#[from] SupervisorError),
+    /// A built-in name failed validation, which indicates a bug.
     #[error(transparent)]
     Name(#[from] NameError),
 }
@@ -122,7 +122,7 @@ struct Inner {
     node: NodeId,
     incarnation: Incarnation,
     address: SocketAddr,
-    book: ActorBook,
+    actor_registry: ActorRegistry,
     root: SupervisorHandle,
     connector: Arc<Connector>,
     sessions: SessionsHandle,
@@ -130,8 +130,8 @@ struct Inner {
     membership: MembershipHandle,
     view: watch::Receiver<Arc<MembershipView>>,
     extensions: Extensions,
-    shelf: Shelf,
-    keys: KeyRoller,
+    blob_store: BlobCache,
+    keys: KeyRotator,
 }
 
 impl std::fmt::Debug for Mesh {
@@ -141,35 +141,35 @@ impl std::fmt::Debug for Mesh {
 }
 
 impl Mesh {
-    /// Starts a node: binds its port, claims its name, starts its actors and joins through its seeds.
-    ///
-    /// Returns as soon as the node answers; other members appear in [`Mesh::watch`] as gossip finds them.
+    /// Returns once the node is listening. Peers appear in [`Mesh::watch`] as gossip discovers
+    /// them.
     pub async fn start(config: ClusterConfig) -> Result<Self, ClusterError> {
         config.validate()?;
-        let seeds = Seeds::new(&config.seeds).map_err(ConfigError::seeds)?;
+        let seeds = Seeds::new(&config.seeds).map_err(ConfigError::invalid_seeds)?;
         let (listener, gossip) = bind_pair(config.bind).map_err(|error| ClusterError::Bind(config.bind, error))?;
         let bound = listener.local_addr().map_err(|error| ClusterError::Bind(config.bind, error))?;
-        let found = seeds.resolve().await;
-        let address = advertise(bound, config.advertise, &found)?;
-        let keys = Keys::from(&config.keys);
-        catch_up(&keys, &found, address).await;
-        let incarnation = claim(Claim {
+        let seed_addresses = seeds.resolve().await;
+        let address = advertise(bound, config.advertise, &seed_addresses)?;
+        let keys = LiveKeyRing::from(&config.keys);
+        catch_up(&keys, &seed_addresses, address).await;
+        let incarnation = claim(NameClaim {
             socket: &gossip,
             keys: &keys,
-            cluster: CLUSTER,
-            seeds: &found,
+            cluster: CLUSTER_NAME,
+            seeds: &seed_addresses,
             node: &config.name,
             address,
             data_dir: &config.data_dir,
         })
         .await?;
         let listener = TcpListener::from_std(listener).map_err(|error| ClusterError::Bind(bound, error))?;
-        let tls = Tls::new(&keys, &config.name)?;
-        // Many kinds of actors share this limit; one that fails over and over alone is slowed by its backoff instead.
-        let policy = Policy { failures_max: 20, ..Policy::default() };
-        let root = SupervisorHandle::root(ActorBook::default(), policy).await?;
-        let start = Start { config, address, incarnation, tls, seeds, root: root.clone() };
-        let started = start.run(listener, gossip).await;
+        let tls = ClusterTls::new(&keys, &config.name)?;
+        // All root children share this limit. A single crash-looping child is throttled by its
+        // backoff instead.
+        let policy = RestartPolicy { max_failures: 20, ..RestartPolicy::default() };
+        let root = SupervisorHandle::root(ActorRegistry::default(), policy).await?;
+        let startup = NodeStartup { config, address, incarnation, tls, seeds, root: root.clone() };
+        let started = startup.run(listener, gossip).await;
         if started.is_err() {
             root.stop_all().await?;
         }
@@ -182,65 +182,66 @@ impl Mesh {
         &self.inner.node
     }
 
-    /// This process's life of it.
+    /// Returns the incarnation of this process.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.inner.incarnation
     }
 
-    /// What others dial.
+    /// Returns the address advertised to peers.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.inner.address
     }
 
-    /// Rolls the cluster's keys.
+    /// Returns the handle for rotating cluster keys.
     #[must_use]
-    pub fn keys(&self) -> &KeyRoller {
+    pub fn keys(&self) -> &KeyRotator {
         &self.inner.keys
     }
 
-    /// What this node answers to.
+    /// Returns the registry of stream endpoints served by this node.
     #[must_use]
     pub fn endpoints(&self) -> &Endpoints {
         &self.inner.connector.endpoints
     }
 
-    /// The root of the actor tree, to add roles to.
+    /// Returns the root supervisor.
     #[must_use]
     pub fn supervisor(&self) -> &SupervisorHandle {
         &self.inner.root
     }
 
-    /// All actors of this node.
+    /// Returns the registry of this node's actors.
     #[must_use]
-    pub fn book(&self) -> &ActorBook {
-        &self.inner.book
+    pub fn actor_registry(&self) -> &ActorRegistry {
+        &self.inner.actor_registry
     }
 
-    /// Every member as of now, this node included.
+    /// Returns the latest directory snapshot, which includes this node.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.inner.directory.snapshot()
     }
 
-    /// Follows the members.
+    /// Subscribes to directory snapshots.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.inner.directory.watch()
     }
 
-    /// Changes this node's record; its version rises and the cluster is told.
+    /// Updates this node's record, increments its version and announces the change.
     ///
-    /// Fails, without a change, when the record would be larger than one session message, or an instance would take a step
-    /// that no life has.
+    /// # Errors
+    /// Fails without applying the change if the record would exceed the control message limit or an
+    /// instance would make an invalid lifecycle transition.
     pub fn publish(&self, change: impl FnOnce(&mut NodeRecord)) -> Result<(), PublishError> {
         self.inner.directory.publish(change)
     }
 
-    /// Opens a stream to an endpoint of a node in one incarnation: accepted with a reply, or the reason why not.
+    /// Opens a stream to `endpoint` on the given node incarnation and waits for it to be accepted.
     ///
-    /// Local streams are channels; others go over the link to the node, which is dialled if there is none.
+    /// Local streams use in-process channels. Remote streams use a link that is dialed on demand.
     pub async fn open(
         &self,
         node: &NodeId,
@@ -248,48 +249,49 @@ impl Mesh {
         endpoint: &EndpointName,
         context: Context,
         body: Bytes,
-    ) -> Result<Opened, StreamError> {
+    ) -> Result<OpenedStream, StreamError> {
         self.inner.connector.open(node, incarnation, endpoint, context, body).await
     }
 
-    /// The address of another living process that last claimed this node's name, and lost to it.
+    /// Returns the address of the last live process that unsuccessfully claimed this node's name.
     #[must_use]
-    pub fn rival(&self) -> Option<SocketAddr> {
-        self.inner.view.borrow().rival.as_ref().map(|rival| rival.address())
+    pub fn conflicting_address(&self) -> Option<SocketAddr> {
+        self.inner.view.borrow().duplicate.as_ref().map(|claimant| claimant.address())
     }
 
-    /// Content-addressed bytes that nodes hand to one another.
+    /// Returns a handle for sharing content-addressed blobs between nodes.
     #[must_use]
     pub fn blobs(&self) -> Blobs {
-        Blobs::new(self.inner.connector.clone(), self.inner.shelf.clone())
+        Blobs::new(self.inner.connector.clone(), self.inner.blob_store.clone())
     }
 
-    /// Asks a control operation of a node (also of this one) over an actor session.
-    pub async fn call(&self, node: &NodeId, op: &str, body: Bytes, limit: Duration) -> Result<Bytes, Fault> {
-        self.inner.sessions.call(node, op, body, limit).await
+    /// Calls a control operation on `node`, which may be the local node.
+    pub async fn call(&self, node: &NodeId, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
+        self.inner.sessions.call(node, op, body, timeout).await
     }
 
-    /// Answers a control operation, named `subject/verb`, for sessions and for tools alike.
+    /// Registers a control operation, named `subject/verb`, for both peers and CLI clients.
     pub fn serve_op(&self, op: &'static str, handler: OpHandler) {
         self.inner.sessions.ops().serve(op, handler);
     }
 
-    /// Leaves in order: takes no new request of other nodes ([`crate::transport::stream::FaultKind::Draining`], try elsewhere),
-    /// waits up to [`LEAVE_MAX`] for what runs in handlers of programs and for messages on their way, says goodbye, and
-    /// ends every actor and task of this node from the leaves up. A handler that calls this is itself waited for, up to
-    /// the limit.
+    /// Shuts the node down gracefully.
+    ///
+    /// Rejects new remote requests as `Draining`, waits up to [`LEAVE_TIMEOUT`] for in-flight SDK
+    /// handlers and messages, announces the departure and stops all actors. When called from a
+    /// handler, the wait includes that handler and therefore lasts the full timeout.
     pub async fn leave(&self) {
-        self.leave_within(LEAVE_MAX).await;
+        self.leave_with_timeout(LEAVE_TIMEOUT).await;
     }
 
-    /// The same with another limit for what runs; with zero nothing is waited for.
-    pub async fn leave_within(&self, limit: Duration) {
-        self.inner.extensions.before_leave(self, limit).await;
+    /// Like [`Self::leave`], with a custom drain timeout. Zero skips draining.
+    pub async fn leave_with_timeout(&self, timeout: Duration) {
+        self.inner.extensions.before_leave(self, timeout).await;
         if let Err(error) = self.inner.membership.leave().await {
-            tracing::warn!(%error, "left without a goodbye in gossip");
+            tracing::warn!(%error, "failed to announce departure through gossip");
         }
         if let Err(error) = self.inner.root.stop_all().await {
-            tracing::warn!(%error, "the actor tree did not stop in order");
+            tracing::warn!(%error, "failed to stop the actor tree cleanly");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Whole nodes in one process: join, find one another, talk, leave.
+//! End-to-end tests with several nodes in one process.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,20 +7,20 @@ use futures::future::BoxFuture;
 use starling_ids::RequestId;
 
 use super::*;
-use crate::transport::link::timeouts::Timings;
+use crate::transport::link::timeouts::LinkTimeouts;
 use crate::discovery::Instance;
 use crate::discovery::InstanceKind;
 use crate::discovery::Lifecycle;
 use crate::security::ClusterKey;
 use crate::transport::link::ControlClient;
-use crate::transport::stream::FaultKind;
-use crate::transport::stream::Incoming;
+use crate::transport::stream::RpcErrorKind;
+use crate::transport::stream::IncomingStream;
 use crate::transport::stream::StreamHandler;
 
 struct Echo;
 
 impl StreamHandler for Echo {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Some((tx, mut rx)) = incoming.acceptor.accept(incoming.body) else { return };
             while let Some(Ok(frame)) = rx.recv().await {
@@ -53,7 +53,7 @@ async fn start(key: &ClusterKey, name: &str, data_dir: &Path, seeds: &[SocketAdd
         http: None,
         labels: Default::default(),
         software: "test 1".into(),
-        timings: Timings::default(),
+        timeouts: LinkTimeouts::default(),
     });
     let mesh = mesh.await.unwrap();
     mesh.endpoints().serve(endpoint(), Arc::new(Echo));
@@ -63,19 +63,19 @@ async fn start(key: &ClusterKey, name: &str, data_dir: &Path, seeds: &[SocketAdd
             Box::pin(async move {
                 let body = String::from_utf8_lossy(&body).into_owned();
                 if body.is_empty() {
-                    return Err(Fault::new(FaultKind::Invalid, "empty"));
+                    return Err(RpcError::new(RpcErrorKind::Invalid, "empty"));
                 }
-                Ok(Bytes::from(format!("{from} says {body}")))
+                Ok(Bytes::from(format!("{from} sent {body}")))
             })
         }),
     );
     mesh
 }
 
-async fn sees(mesh: &Mesh, what: &str, holds: impl Fn(&Snapshot) -> bool) {
+async fn wait_for_snapshot(mesh: &Mesh, description: &str, condition: impl Fn(&Snapshot) -> bool) {
     let mut watch = mesh.watch();
-    let seen = tokio::time::timeout(Duration::from_secs(30), watch.wait_for(|snapshot| holds(snapshot)));
-    assert!(seen.await.is_ok(), "{mesh:?} does not see within 30 s: {what}; it sees {:?}", mesh.snapshot());
+    let wait = tokio::time::timeout(Duration::from_secs(30), watch.wait_for(|snapshot| condition(snapshot)));
+    assert!(wait.await.is_ok(), "{mesh:?} timed out waiting for {description}; snapshot: {:?}", mesh.snapshot());
 }
 
 async fn echo(from: &Mesh, to: &Mesh) -> Result<(), StreamError> {
@@ -93,70 +93,70 @@ async fn echo(from: &Mesh, to: &Mesh) -> Result<(), StreamError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_find_one_another_talk_and_leave() {
-    // Names of its own: sessions find the nodes of other tests in this process too.
-    let (key, folder) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
-    let a = start(&key, "mesh-a", folder.path(), &[]).await;
-    let b = start(&key, "mesh-b", folder.path(), &[a.address()]).await;
-    sees(&a, "b", |snapshot| snapshot.node(&id("mesh-b")).is_some()).await;
-    sees(&b, "a", |snapshot| snapshot.node(&id("mesh-a")).is_some()).await;
+async fn nodes_join_communicate_and_leave() {
+    // Names must be unique across tests because sessions see every node in the process.
+    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let a = start(&key, "mesh-a", dir.path(), &[]).await;
+    let b = start(&key, "mesh-b", dir.path(), &[a.address()]).await;
+    wait_for_snapshot(&a, "b", |snapshot| snapshot.node(&id("mesh-b")).is_some()).await;
+    wait_for_snapshot(&b, "a", |snapshot| snapshot.node(&id("mesh-a")).is_some()).await;
     for (from, to) in [(&a, &b), (&b, &a), (&a, &a)] {
         echo(from, to).await.unwrap();
-        let answer = from.call(to.node(), "test/hello", Bytes::from_static(b"hi"), Duration::from_secs(20)).await;
-        assert_eq!(answer.unwrap(), format!("{} says hi", from.node()));
+        let response = from.call(to.node(), "test/hello", Bytes::from_static(b"hi"), Duration::from_secs(20)).await;
+        assert_eq!(response.unwrap(), format!("{} sent hi", from.node()));
     }
     b.publish(|record| {
         record.instances.push(Instance::new(endpoint(), InstanceKind::Service, Lifecycle::Serving));
     })
     .unwrap();
-    sees(&a, "the instance of b", |snapshot| snapshot.instances(InstanceKind::Service).count() == 1).await;
+    wait_for_snapshot(&a, "the instance of b", |snapshot| snapshot.instances(InstanceKind::Service).count() == 1).await;
 
-    // A tool asks the same operations without being a member.
+    // A non-member client can call the same operations.
     let client = ControlClient::connect(a.address(), &key).await.unwrap();
-    let answer = client.call("test/hello", Bytes::from_static(b"yo"), Duration::from_secs(20)).await;
-    assert_eq!(answer.unwrap(), "client says yo");
+    let response = client.call("test/hello", Bytes::from_static(b"yo"), Duration::from_secs(20)).await;
+    assert_eq!(response.unwrap(), "client sent yo");
 
-    let brief = || Context::new(RequestId(1), Duration::from_secs(9));
-    let stale = a.open(b.node(), Incarnation(0), &endpoint(), brief(), Bytes::new()).await;
+    let context = || Context::new(RequestId(1), Duration::from_secs(9));
+    let stale = a.open(b.node(), Incarnation(0), &endpoint(), context(), Bytes::new()).await;
     assert!(matches!(stale, Err(StreamError::Stale { .. })));
-    let nobody = a.open(&id("z"), Incarnation(1), &endpoint(), brief(), Bytes::new()).await;
-    assert!(matches!(nobody, Err(StreamError::UnknownNode(_))));
+    let unknown = a.open(&id("z"), Incarnation(1), &endpoint(), context(), Bytes::new()).await;
+    assert!(matches!(unknown, Err(StreamError::UnknownNode(_))));
 
     b.leave().await;
-    sees(&a, "that b has left", |snapshot| snapshot.node(&id("mesh-b")).is_none()).await;
-    assert!(b.book().snapshot().is_empty());
-    let again = start(&key, "mesh-b", folder.path(), &[a.address()]).await;
-    assert!(again.incarnation() > b.incarnation());
-    sees(&a, "b again", |snapshot| {
-        snapshot.node(&id("mesh-b")).is_some_and(|view| view.record.incarnation == again.incarnation())
+    wait_for_snapshot(&a, "b to leave", |snapshot| snapshot.node(&id("mesh-b")).is_none()).await;
+    assert!(b.actor_registry().snapshot().is_empty());
+    let restarted = start(&key, "mesh-b", dir.path(), &[a.address()]).await;
+    assert!(restarted.incarnation() > b.incarnation());
+    wait_for_snapshot(&a, "b to rejoin", |snapshot| {
+        snapshot.node(&id("mesh-b")).is_some_and(|view| view.record.incarnation == restarted.incarnation())
     })
     .await;
-    echo(&a, &again).await.unwrap();
-    for mesh in [again, a] {
+    echo(&a, &restarted).await.unwrap();
+    for mesh in [restarted, a] {
         mesh.leave().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_actor_of_a_node_survives_a_panic() {
-    // Names of its own: sessions find the nodes of other tests in this process too.
-    let (key, folder) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
-    let a = start(&key, "actors-a", folder.path(), &[]).await;
-    let b = start(&key, "actors-b", folder.path(), &[a.address()]).await;
-    sees(&a, "b", |snapshot| snapshot.node(&id("actors-b")).is_some()).await;
+async fn node_recovers_from_actor_panics() {
+    // Names must be unique across tests because sessions see every node in the process.
+    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let a = start(&key, "actors-a", dir.path(), &[]).await;
+    let b = start(&key, "actors-b", dir.path(), &[a.address()]).await;
+    wait_for_snapshot(&a, "b", |snapshot| snapshot.node(&id("actors-b")).is_some()).await;
     echo(&a, &b).await.unwrap();
-    // One after the other: five failures within half a minute are taken as a fault of the node itself.
+    // The number of failures must stay below the supervisors' restart limits.
     for path in ["handlers", "links/actors-b", "dialler", "listener"] {
-        assert!(a.book().inject_panic(path).await, "{path}");
+        assert!(a.actor_registry().inject_panic(path).await, "{path}");
     }
-    let up = |path: &'static str| {
-        let rows = a.book().snapshot();
+    let has_restarted = |path: &'static str| {
+        let rows = a.actor_registry().snapshot();
         rows.into_iter().any(|row| row.path == path && row.state.label() == "running" && row.restarts == 1)
     };
     for path in ["handlers", "dialler", "listener"] {
         let started = std::time::Instant::now();
-        while !up(path) {
-            assert!(started.elapsed() < Duration::from_secs(20), "{path} is not up: {:?}", a.book().snapshot());
+        while !has_restarted(path) {
+            assert!(started.elapsed() < Duration::from_secs(20), "{path} is not up: {:?}", a.actor_registry().snapshot());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! The name of a blob.
+//! Content address of a blob.
 
 use std::fmt;
 
@@ -7,15 +7,15 @@ use serde::Serialize;
 use sha2::Digest;
 use sha2::Sha256;
 
-/// sha256 of a blob. Written as 64 hex digits; 34 bytes in MessagePack.
+/// SHA-256 of a blob. Displays as 64 hex digits and encodes to 34 bytes in MessagePack.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BlobDigest(#[serde(with = "serde_bytes")] pub [u8; 32]);
 
 impl BlobDigest {
-    /// The name of these bytes.
+    /// Hashes `bytes`.
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn compute(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
     }
 }
@@ -38,11 +38,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_names_its_bytes_and_takes_34_bytes_to_tell() {
-        let digest = BlobDigest::of(b"abc");
+    fn digest_is_sha256_and_encodes_to_34_bytes() {
+        let digest = BlobDigest::compute(b"abc");
         assert!(digest.to_string().starts_with("ba7816bf8f01cfea"), "{digest}");
-        let told = rmp_serde::to_vec(&digest).expect("encodes");
-        assert_eq!((told.len(), rmp_serde::from_slice(&told).ok()), (34, Some(digest)));
+        let encoded = rmp_serde::to_vec(&digest).expect("encodes");
+        assert_eq!((encoded.len(), rmp_serde::from_slice(&encoded).ok()), (34, Some(digest)));
         assert!(rmp_serde::from_slice::<BlobDigest>(&rmp_serde::to_vec(&[1u8; 31]).expect("encodes")).is_err());
     }
 }

@@ -1,7 +1,6 @@
-//! Small changes of a record, small enough to travel with the rumour of its new version.
+//! Record deltas small enough to piggyback on gossip broadcasts.
 //!
-//! Called by whoever publishes, and by the core when gossip brings one. Pure. Bounds: [`DELTA_MAX`] encoded bytes. A change
-//! of lifecycle or of a label is small; everything else is pulled.
+//! Deltas cover instance lifecycle and label updates. Peers must pull all other changes.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -15,71 +14,70 @@ use super::NodeRecord;
 
 use super::node::endpoint_hash;
 
-/// Longest encoded [`RecordDelta`] in bytes: ten of them fit a gossip packet.
-pub const DELTA_MAX: usize = 120;
-/// Versions back that one delta may begin at.
-const BACK_MAX: usize = 16;
+/// Maximum encoded size of a [`RecordDelta`], chosen so that ten fit in a gossip packet.
+pub const MAX_DELTA_BYTES: usize = 120;
+/// Maximum number of versions that one delta spans.
+const MAX_HISTORY: usize = 16;
 
-/// One small change. An instance is named by [`endpoint_hash`].
+/// A change to one instance, identified by its [`endpoint_hash`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SmallChange {
-    /// An instance is elsewhere in its life.
+pub enum InstanceChange {
+    /// Sets the lifecycle state.
     #[serde(rename = "c")]
     Lifecycle(u64, Lifecycle),
-    /// An instance has a label, new or with another value.
+    /// Inserts or overwrites a label.
     #[serde(rename = "l")]
     Label(u64, String, String),
 }
 
-/// All that changed from some version to that of the rumour it travels with.
+/// All changes between `base_version` and the version of the enclosing broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordDelta {
-    /// It can be applied to this version and to every later one.
-    pub since: u64,
-    /// What has changed; the last of several values of one thing.
-    pub changes: Vec<SmallChange>,
+    /// Oldest version the delta applies to.
+    pub base_version: u64,
+    /// Latest value of each changed field.
+    pub changes: Vec<InstanceChange>,
 }
 
 impl RecordDelta {
-    /// The record in its new version; `None` when the delta does not build on what is held.
+    /// Returns the record at `version`, or `None` if the delta does not apply to `current`.
     #[must_use]
-    pub fn apply(&self, held: &NodeRecord, version: u64) -> Option<NodeRecord> {
-        if held.version < self.since || held.version >= version || held.version == 0 {
+    pub fn apply(&self, current: &NodeRecord, version: u64) -> Option<NodeRecord> {
+        if current.version < self.base_version || current.version >= version || current.version == 0 {
             return None;
         }
-        let mut record = held.clone();
+        let mut record = current.clone();
         for change in &self.changes {
-            let (SmallChange::Lifecycle(hash, _) | SmallChange::Label(hash, ..)) = change;
-            let found = record.instances.iter_mut().find(|instance| endpoint_hash(&instance.endpoint) == *hash)?;
+            let (InstanceChange::Lifecycle(hash, _) | InstanceChange::Label(hash, ..)) = change;
+            let target = record.instances.iter_mut().find(|instance| endpoint_hash(&instance.endpoint) == *hash)?;
             match change {
-                SmallChange::Lifecycle(_, lifecycle) => found.lifecycle = *lifecycle,
-                SmallChange::Label(_, key, value) if !held.partial => {
-                    found.labels.insert(key.clone(), value.clone());
+                InstanceChange::Lifecycle(_, lifecycle) => target.lifecycle = *lifecycle,
+                InstanceChange::Label(_, key, value) if !current.partial => {
+                    target.labels.insert(key.clone(), value.clone());
                 }
-                // The labels come with the rest of the record.
-                SmallChange::Label(..) => {}
+                // A partial replica gets its labels with the full record.
+                InstanceChange::Label(..) => {}
             }
-            found.changed = version;
+            target.modified_version = version;
         }
         record.version = version;
         Some(record)
     }
 }
 
-/// The last changes of this node's record, as long as they were small.
+/// History of the local record since the last change that a delta cannot express.
 #[derive(Debug, Default)]
 pub(crate) struct RecentChanges {
-    /// The version before each change, and what it was.
-    changes: VecDeque<(u64, Vec<SmallChange>)>,
+    /// `(base version, changes)`, oldest first.
+    changes: VecDeque<(u64, Vec<InstanceChange>)>,
 }
 
 impl RecentChanges {
-    /// Notes what turned one version into the next.
-    pub(crate) fn note(&mut self, before: &NodeRecord, after: &NodeRecord) {
-        match small(before, after) {
+    pub(crate) fn record(&mut self, before: &NodeRecord, after: &NodeRecord) {
+        match diff_instances(before, after) {
             Some(changes) => {
                 self.changes.push_back((before.version, changes));
-                if self.changes.len() > BACK_MAX {
+                if self.changes.len() > MAX_HISTORY {
                     self.changes.pop_front();
                 }
             }
@@ -87,21 +85,21 @@ impl RecentChanges {
         }
     }
 
-    /// What changed lately, from as far back as fits.
+    /// Merges as many recent versions as fit in [`MAX_DELTA_BYTES`].
     pub(crate) fn delta(&self) -> Option<RecordDelta> {
         let mut best = None;
-        let mut latest: BTreeMap<(u64, Option<&str>), &SmallChange> = BTreeMap::new();
-        for (since, changes) in self.changes.iter().rev() {
+        let mut latest: BTreeMap<(u64, Option<&str>), &InstanceChange> = BTreeMap::new();
+        for (base_version, changes) in self.changes.iter().rev() {
             for change in changes.iter().rev() {
                 let key = match change {
-                    SmallChange::Lifecycle(hash, _) => (*hash, None),
-                    SmallChange::Label(hash, key, _) => (*hash, Some(key.as_str())),
+                    InstanceChange::Lifecycle(hash, _) => (*hash, None),
+                    InstanceChange::Label(hash, key, _) => (*hash, Some(key.as_str())),
                 };
                 latest.entry(key).or_insert(change);
             }
             let delta =
-                RecordDelta { since: *since, changes: latest.values().map(|change| (*change).clone()).collect() };
-            if encoded_len(&delta) > DELTA_MAX {
+                RecordDelta { base_version: *base_version, changes: latest.values().map(|change| (*change).clone()).collect() };
+            if encoded_len(&delta) > MAX_DELTA_BYTES {
                 break;
             }
             best = Some(delta);
@@ -110,41 +108,41 @@ impl RecentChanges {
     }
 }
 
-/// What changed, when it was nothing but lifecycles and labels that came or changed.
-fn small(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<SmallChange>> {
-    let same_frame = before.http == after.http
+/// Returns `None` unless all changes are instance lifecycle transitions or label upserts.
+fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<InstanceChange>> {
+    let same_node_fields = before.http == after.http
         && before.roles == after.roles
         && before.software == after.software
         && before.labels == after.labels
-        && before.withdrawn == after.withdrawn
+        && before.removals == after.removals
         && before.address == after.address
         && before.instances.len() == after.instances.len();
-    if !same_frame {
+    if !same_node_fields {
         return None;
     }
     let mut changes = Vec::new();
     for (old, new) in before.instances.iter().zip(&after.instances) {
         let hash = endpoint_hash(&new.endpoint);
         if new.lifecycle != old.lifecycle {
-            changes.push(SmallChange::Lifecycle(hash, new.lifecycle));
+            changes.push(InstanceChange::Lifecycle(hash, new.lifecycle));
         }
-        let told = |(key, value): (&String, &String)| SmallChange::Label(hash, key.clone(), value.clone());
-        changes.extend(new.labels.iter().filter(|(key, value)| old.labels.get(*key) != Some(value)).map(told));
-        let (lifecycle, changed, labels) = (old.lifecycle, old.changed, old.labels.clone());
-        let label_lost = old.labels.keys().any(|key| !new.labels.contains_key(key));
-        let rest = Instance { lifecycle, changed, labels, ..new.clone() };
-        if label_lost || rest != *old {
+        let label_change = |(key, value): (&String, &String)| InstanceChange::Label(hash, key.clone(), value.clone());
+        changes.extend(new.labels.iter().filter(|(key, value)| old.labels.get(*key) != Some(value)).map(label_change));
+        let (lifecycle, modified_version, labels) = (old.lifecycle, old.modified_version, old.labels.clone());
+        let label_removed = old.labels.keys().any(|key| !new.labels.contains_key(key));
+        let reverted = Instance { lifecycle, modified_version, labels, ..new.clone() };
+        if label_removed || reverted != *old {
             return None;
         }
     }
     Some(changes)
 }
 
-/// Bytes of a value in MessagePack. One that does not encode counts as too long.
+/// Returns the MessagePack size of `value`, or `usize::MAX` if encoding fails.
 #[must_use]
 pub(crate) fn encoded_len<T: Serialize>(value: &T) -> usize {
-    struct Count(usize);
-    impl std::io::Write for Count {
+    struct ByteCounter(usize);
+    impl std::io::Write for ByteCounter {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0 += bytes.len();
             Ok(bytes.len())
@@ -153,6 +151,6 @@ pub(crate) fn encoded_len<T: Serialize>(value: &T) -> usize {
             Ok(())
         }
     }
-    let mut count = Count(0);
+    let mut count = ByteCounter(0);
     rmp_serde::encode::write(&mut count, value).map_or(usize::MAX, |()| count.0)
 }

@@ -1,6 +1,4 @@
-//! Where an instance is in its life, and which steps it may take.
-//!
-//! Called by whoever publishes an instance. Pure: one table.
+//! Instance lifecycle states and their valid transitions.
 
 use std::fmt;
 
@@ -8,49 +6,49 @@ use serde::Deserialize;
 use serde::Serialize;
 use thiserror::Error;
 
-/// Where an instance is in its life. Only [`Lifecycle::Serving`] takes requests.
+/// Lifecycle state of an instance. Only [`Lifecycle::Serving`] accepts requests.
 ///
 /// ```text
 /// joining ─▶ warming ◀─▶ serving
-///    └──────────┴───────────┴──▶ draining ─▶ drained         every one ─▶ gone
+///    └──────────┴───────────┴──▶ draining ─▶ drained         any state ─▶ gone
 /// ```
 ///
-/// `serving` goes back to `warming` when an engine is built again. Nothing comes back from `draining`, `drained` and
-/// `gone`: whoever serves again does so as a new instance.
+/// `serving` returns to `warming` when the engine restarts. Draining is irreversible: serving again
+/// requires a new instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum Lifecycle {
     /// The node is joining.
     Joining,
-    /// Loading a model, say.
+    /// Initializing, for example loading a model.
     Warming,
-    /// Takes requests.
+    /// Accepting requests.
     Serving,
-    /// Finishes what it has, takes nothing new.
+    /// Finishing in-flight requests and rejecting new ones.
     Draining,
-    /// Has nothing left.
+    /// No in-flight requests remain.
     Drained,
-    /// About to disappear.
+    /// About to be removed from the record.
     Gone,
 }
 
-/// A step that no life has. Nothing was changed.
+/// A lifecycle transition that is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("an instance that is {from} cannot become {to}")]
-pub struct IllegalStep {
-    /// Where it is.
+pub struct InvalidTransition {
+    /// Current state.
     pub from: Lifecycle,
-    /// Where it was to go.
+    /// Requested state.
     pub to: Lifecycle,
 }
 
 impl Lifecycle {
-    /// All of them, in the order of a life.
+    /// All states, in lifecycle order.
     pub const ALL: [Self; 6] = [Self::Joining, Self::Warming, Self::Serving, Self::Draining, Self::Drained, Self::Gone];
 
-    /// Whether `next` may follow. Staying is no step and always allowed.
+    /// Returns whether the transition is valid. Self-transitions always are.
     #[must_use]
-    pub const fn may_become(self, next: Self) -> bool {
+    pub const fn can_transition_to(self, next: Self) -> bool {
         match (self, next) {
             (Self::Joining, Self::Joining) | (Self::Gone, Self::Gone) => true,
             (Self::Gone, _) | (_, Self::Joining) => false,
@@ -61,16 +59,16 @@ impl Lifecycle {
         }
     }
 
-    /// Takes the step to `next`, or says why there is none.
-    pub const fn advance(&mut self, next: Self) -> Result<(), IllegalStep> {
-        if !self.may_become(next) {
-            return Err(IllegalStep { from: *self, to: next });
+    /// Transitions to `next`. The state is unchanged on error.
+    pub const fn transition_to(&mut self, next: Self) -> Result<(), InvalidTransition> {
+        if !self.can_transition_to(next) {
+            return Err(InvalidTransition { from: *self, to: next });
         }
         *self = next;
         Ok(())
     }
 
-    /// The word for tables, labels and logs.
+    /// Returns the name used in tables, metrics and logs.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -100,7 +98,7 @@ impl TryFrom<u8> for Lifecycle {
     type Error = &'static str;
 
     fn try_from(number: u8) -> Result<Self, &'static str> {
-        Self::ALL.get(usize::from(number)).copied().ok_or("no such lifecycle")
+        Self::ALL.get(usize::from(number)).copied().ok_or("invalid lifecycle state")
     }
 }
 
@@ -111,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lif_01_a_life_goes_forward_and_only_an_engine_warms_again() {
+    fn only_listed_transitions_are_valid() {
         use Lifecycle::Drained;
         use Lifecycle::Draining;
         use Lifecycle::Gone;
@@ -127,26 +125,25 @@ mod tests {
             (Gone, vec![Gone]),
         ];
         for (from, next) in legal {
-            let found: Vec<_> = Lifecycle::ALL.into_iter().filter(|to| from.may_become(*to)).collect();
-            assert_eq!(found, next, "{from}");
+            let allowed: Vec<_> = Lifecycle::ALL.into_iter().filter(|to| from.can_transition_to(*to)).collect();
+            assert_eq!(allowed, next, "{from}");
             assert_eq!(Lifecycle::try_from(u8::from(from)), Ok(from));
         }
         assert!(Lifecycle::try_from(6).is_err());
     }
 
     proptest! {
-        /// Whatever is asked for, nobody serves again once it drains, and nobody leaves `gone`.
         #[test]
-        fn no_walk_comes_back_from_draining(steps in proptest::collection::vec(0..6u8, 0..40)) {
-            let (mut at, mut ending) = (Lifecycle::Joining, false);
+        fn draining_is_irreversible(steps in proptest::collection::vec(0..6u8, 0..40)) {
+            let (mut state, mut shutting_down) = (Lifecycle::Joining, false);
             for step in steps {
                 let next = Lifecycle::try_from(step).expect("within the table");
-                let before = at;
-                let outcome = at.advance(next);
-                prop_assert_eq!(outcome.is_ok(), before.may_become(next));
-                prop_assert!(outcome.is_ok() || at == before, "a refused step changes nothing");
-                ending |= at >= Lifecycle::Draining;
-                prop_assert!(!ending || at >= Lifecycle::Draining);
+                let before = state;
+                let outcome = state.transition_to(next);
+                prop_assert_eq!(outcome.is_ok(), before.can_transition_to(next));
+                prop_assert!(outcome.is_ok() || state == before, "rejected transition changed the state");
+                shutting_down |= state >= Lifecycle::Draining;
+                prop_assert!(!shutting_down || state >= Lifecycle::Draining);
             }
         }
     }

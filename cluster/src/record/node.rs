@@ -1,6 +1,4 @@
-//! The record of a node and the view of all of them.
-//!
-//! Called by everybody who publishes or looks for instances. Pure. A record is written by its node alone.
+//! Node records, their instances, and cluster snapshots.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,22 +15,22 @@ use twox_hash::XxHash3_64;
 use super::Lifecycle;
 use super::BlobDigest;
 
-/// What an instance is for.
+/// The kind of service that an instance provides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum InstanceKind {
-    /// Completes sequences.
+    /// Runs inference.
     Worker,
-    /// Decides where requests go.
+    /// Routes requests to workers.
     Router,
-    /// Speaks HTTP.
+    /// Serves the HTTP API.
     Gateway,
-    /// Registered by a program.
+    /// Application service registered through the SDK.
     Service,
 }
 
 impl InstanceKind {
-    /// All of them.
+    /// All kinds, in wire order.
     pub const ALL: [Self; 4] = [Self::Worker, Self::Router, Self::Gateway, Self::Service];
 }
 
@@ -46,102 +44,104 @@ impl TryFrom<u8> for InstanceKind {
     type Error = &'static str;
 
     fn try_from(number: u8) -> Result<Self, &'static str> {
-        Self::ALL.get(usize::from(number)).copied().ok_or("no such kind of instance")
+        Self::ALL.get(usize::from(number)).copied().ok_or("invalid instance kind")
     }
 }
 
-/// One thing that a node offers. Endpoint, kind, lifecycle and model are its vital part and travel first.
+/// A service endpoint on a node. The endpoint, kind, lifecycle and model form the summary, which is
+/// replicated first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
-    /// Its endpoint, unique on its node.
+    /// Endpoint name, unique within the node.
     pub endpoint: EndpointName,
-    /// What for.
+    /// Kind of service.
     pub kind: InstanceKind,
-    /// Where in its life.
+    /// Current lifecycle state.
     pub lifecycle: Lifecycle,
-    /// The model it serves, for workers.
+    /// Served model, for workers.
     pub model: Option<ModelId>,
-    /// The version of the record in which it last changed. Written by the directory.
-    pub changed: u64,
-    /// Free labels; also `engine` and what else tables show.
+    /// Record version at which the instance last changed. Set by the directory.
+    pub modified_version: u64,
+    /// Free-form labels, such as `engine`.
     pub labels: BTreeMap<String, String>,
-    /// The blob with what only its users can read: a worker's capabilities.
+    /// Metadata blob that is opaque to discovery, such as a worker's model card.
     pub card: Option<BlobDigest>,
-    /// The blob with what its users need besides, to be fetched when they need it: a worker's tokenizer.
+    /// Blob that clients fetch on demand, such as a worker's tokenizer.
     pub bundle: Option<BlobDigest>,
-    /// Requests that it works on at one time.
+    /// Maximum number of concurrent requests.
     pub capacity: Option<u32>,
-    /// Digest of its KV layout; blocks move only between equal layouts.
+    /// Hash of the KV cache layout. Block transfers require equal layouts.
     pub layout: Option<u64>,
 }
 
 impl Instance {
-    /// One with nothing but its vital part; the rest is set by struct update.
+    /// Creates an instance with all optional fields unset.
     #[must_use]
     pub const fn new(endpoint: EndpointName, kind: InstanceKind, lifecycle: Lifecycle) -> Self {
         let labels = BTreeMap::new();
         let (model, card, bundle, capacity, layout) = (None, None, None, None, None);
-        Self { endpoint, kind, lifecycle, model, changed: 0, labels, card, bundle, capacity, layout }
+        Self { endpoint, kind, lifecycle, model, modified_version: 0, labels, card, bundle, capacity, layout }
     }
 }
 
-/// Names an endpoint in eight bytes, for small news.
+/// Returns the compact endpoint ID used in deltas and removal logs.
 #[must_use]
 pub fn endpoint_hash(endpoint: &EndpointName) -> u64 {
     XxHash3_64::oneshot(endpoint.as_str().as_bytes())
 }
 
-/// Which instances were taken away lately, so that news can be told as a difference.
+/// Recently removed instances, which lets a diff express removals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Withdrawn {
-    /// Hash of the endpoint and the version in which it went, oldest first; at most [`Withdrawn::KEPT`].
+pub struct RemovalLog {
+    /// Up to [`Self::MAX_ENTRIES`] pairs of endpoint hash and removal version, oldest first.
     pub recent: Vec<(u64, u64)>,
-    /// Up to this version withdrawals are forgotten: who holds an older record takes all of it.
-    pub forgotten: u64,
+    /// Highest version dropped from the log. Older replicas must fetch the entire record.
+    pub truncated_version: u64,
 }
 
-impl Withdrawn {
-    /// Withdrawals remembered.
-    pub const KEPT: usize = 32;
+impl RemovalLog {
+    /// Maximum length of the log.
+    pub const MAX_ENTRIES: usize = 32;
 
     pub(crate) fn add(&mut self, endpoint: u64, version: u64) {
-        self.recent.retain(|(known, _)| *known != endpoint);
+        self.recent.retain(|(hash, _)| *hash != endpoint);
         self.recent.push((endpoint, version));
-        while self.recent.len() > Self::KEPT {
-            self.forgotten = self.forgotten.max(self.recent.remove(0).1);
+        while self.recent.len() > Self::MAX_ENTRIES {
+            self.truncated_version = self.truncated_version.max(self.recent.remove(0).1);
         }
     }
 }
 
-/// All that a node offers. Only the node itself writes it, and each change raises `version`.
+/// Versioned description of a node and its instances. Only that node writes the record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Who.
+    /// Owner of the record.
     pub node: NodeId,
-    /// In which life.
+    /// Incarnation of the owner.
     pub incarnation: Incarnation,
-    /// Rises with every change within one incarnation; 0 until the record has come.
+    /// Incremented on every change within an incarnation; 0 until the record has been received.
     pub version: u64,
-    /// Where sessions and links are dialled, and gossip is sent.
+    /// Advertised address for gossip, sessions and links.
     pub address: SocketAddr,
-    /// Where its gateway listens, if it has one.
+    /// Gateway address, if the node runs one.
     pub http: Option<SocketAddr>,
     /// `worker`, `router`, `gateway`, sorted.
     pub roles: Vec<String>,
-    /// The software it runs.
+    /// Software name and version.
     pub software: String,
-    /// Free labels of the node: `zone`, `rack`.
+    /// Free-form node labels, such as `zone` and `rack`.
     pub labels: BTreeMap<String, String>,
-    /// What it offers, sorted by endpoint.
+    /// Instances, sorted by endpoint.
     pub instances: Vec<Instance>,
-    /// What it offered lately.
-    pub withdrawn: Withdrawn,
-    /// Only the vital part has come so far: labels, cards, bundles, capacities and layouts are missing.
+    /// Recently removed instances.
+    pub removals: RemovalLog,
+    /// Set if only the summary has arrived: labels, cards, bundles, capacities and layouts are
+    /// missing.
     pub partial: bool,
 }
 
 impl NodeRecord {
-    /// What is known of a node before its record has come.
+    /// Creates an empty record at version 0.
     #[must_use]
     pub fn new(node: NodeId, incarnation: Incarnation, address: SocketAddr) -> Self {
         Self {
@@ -154,16 +154,16 @@ impl NodeRecord {
             software: String::new(),
             labels: BTreeMap::new(),
             instances: Vec::new(),
-            withdrawn: Withdrawn::default(),
+            removals: RemovalLog::default(),
             partial: false,
         }
     }
 
-    /// The node's own place in life, read off its instances: the liveliest of them counts. A node without any is
-    /// serving once its record has come.
+    /// Returns the state of the most active instance. A node without instances counts as serving
+    /// once its record has arrived.
     #[must_use]
     pub fn lifecycle(&self) -> Lifecycle {
-        let vigour = |life: &Lifecycle| match life {
+        let rank = |state: &Lifecycle| match state {
             Lifecycle::Serving => 5,
             Lifecycle::Warming => 4,
             Lifecycle::Joining => 3,
@@ -171,31 +171,31 @@ impl NodeRecord {
             Lifecycle::Drained => 1,
             Lifecycle::Gone => 0,
         };
-        let liveliest = self.instances.iter().map(|instance| instance.lifecycle).max_by_key(vigour);
-        liveliest.unwrap_or(if self.version == 0 { Lifecycle::Joining } else { Lifecycle::Serving })
+        let most_active = self.instances.iter().map(|instance| instance.lifecycle).max_by_key(rank);
+        most_active.unwrap_or(if self.version == 0 { Lifecycle::Joining } else { Lifecycle::Serving })
     }
 
-    /// The instance of an endpoint.
+    /// Looks up an instance by endpoint.
     #[must_use]
     pub fn instance(&self, endpoint: &EndpointName) -> Option<&Instance> {
-        let at = self.instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint)).ok()?;
-        Some(&self.instances[at])
+        let index = self.instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint)).ok()?;
+        Some(&self.instances[index])
     }
 }
 
-/// What membership says about a node, and this node's own links.
+/// Health of a member according to gossip and the local link layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum NodeState {
-    /// A member, reachable as far as known.
+    /// No failure has been detected.
     Alive,
-    /// A member that failed a probe and may refute.
+    /// Failed a SWIM probe and may still refute the suspicion.
     Suspect,
-    /// A member that this node cannot open a link to now, or whose link speaks for a later life than gossip does.
+    /// The link failed, or reached a newer incarnation than gossip reports.
     Unreachable,
 }
 
 impl NodeState {
-    /// The word for tables and logs.
+    /// Returns the name used in tables and logs.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -206,25 +206,24 @@ impl NodeState {
     }
 }
 
-/// Whether a request may be sent somewhere.
+/// Whether requests may be routed to an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Routable {
-    /// It serves, and gossip and links agree that it lives in this incarnation.
+pub enum Routability {
+    /// Serving on an alive node.
     Yes,
-    /// The same, but it failed a probe and may refute: only when nobody else is left.
+    /// Serving on a suspect node. Used only if there is no alternative.
     LastResort,
-    /// It does not serve now, or cannot be reached in this incarnation.
+    /// Not serving, or unreachable.
     No,
 }
 
-impl Routable {
-    /// The one rule, for routers, clients and tables.
+impl Routability {
+    /// Combines instance lifecycle and node health.
     ///
-    /// A record is of the incarnation that gossip knows; a link that fails, or that found a later incarnation behind the
-    /// address, makes the node unreachable until both agree again. A suspect is not dropped: most suspicions are refuted
-    /// within a second, and to try a frozen node costs one retry.
+    /// Suspect nodes stay routable because most suspicions are refuted within a second, and trying
+    /// a hung node costs only one retry.
     #[must_use]
-    pub const fn of(lifecycle: Lifecycle, state: NodeState) -> Self {
+    pub const fn from_state(lifecycle: Lifecycle, state: NodeState) -> Self {
         match (lifecycle, state) {
             (Lifecycle::Serving, NodeState::Alive) => Self::Yes,
             (Lifecycle::Serving, NodeState::Suspect) => Self::LastResort,
@@ -236,21 +235,21 @@ impl Routable {
 /// One member as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeView {
-    /// What it offers; `instances` is empty until its record has been pulled.
+    /// The member's record. `instances` is empty until the record has been pulled.
     pub record: Arc<NodeRecord>,
-    /// Alive, suspect, unreachable.
+    /// Locally observed health.
     pub state: NodeState,
 }
 
 impl NodeView {
-    /// Whether a request may be sent to one of its instances now; see [`Routable::of`].
+    /// Classifies one of this node's instances; see [`Routability::from_state`].
     #[must_use]
-    pub const fn routable(&self, instance: &Instance) -> Routable {
-        Routable::of(instance.lifecycle, self.state)
+    pub const fn routable(&self, instance: &Instance) -> Routability {
+        Routability::from_state(instance.lifecycle, self.state)
     }
 }
 
-/// Every member, this node included, sorted by name. Down members are not in it.
+/// Point-in-time view of all members that are not down, including this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// Sorted by node name.
@@ -258,10 +257,10 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The view of one node.
+    /// Looks up a member by ID.
     #[must_use]
     pub fn node(&self, node: &NodeId) -> Option<&NodeView> {
-        self.nodes.binary_search_by(|view| view.record.node.cmp(node)).ok().map(|at| &self.nodes[at])
+        self.nodes.binary_search_by(|view| view.record.node.cmp(node)).ok().map(|index| &self.nodes[index])
     }
 
     /// All instances of a kind with their node, in order of (node, endpoint).
@@ -272,10 +271,10 @@ impl Snapshot {
             .filter(move |(_, instance)| instance.kind == kind)
     }
 
-    /// Those of them that take requests now ([`NodeView::routable`]), last resorts included and marked.
-    pub fn routable(&self, kind: InstanceKind) -> impl Iterator<Item = (&NodeView, &Instance, Routable)> {
-        let judged = self.instances(kind).map(|(view, instance)| (view, instance, view.routable(instance)));
-        judged.filter(|(.., routable)| *routable != Routable::No)
+    /// Returns the routable instances of a kind, including [`Routability::LastResort`] ones.
+    pub fn routable(&self, kind: InstanceKind) -> impl Iterator<Item = (&NodeView, &Instance, Routability)> {
+        let classified = self.instances(kind).map(|(view, instance)| (view, instance, view.routable(instance)));
+        classified.filter(|(.., routable)| *routable != Routability::No)
     }
 }
 
@@ -292,25 +291,25 @@ mod tests {
     }
 
     #[test]
-    fn only_a_serving_instance_of_a_node_that_gossip_and_links_agree_on_is_routable() {
+    fn routability_follows_lifecycle_and_node_state() {
         for lifecycle in Lifecycle::ALL {
             for state in [NodeState::Alive, NodeState::Suspect, NodeState::Unreachable] {
                 let view = view(state, lifecycle);
                 let expected = match (lifecycle, state) {
-                    (Lifecycle::Serving, NodeState::Alive) => Routable::Yes,
-                    (Lifecycle::Serving, NodeState::Suspect) => Routable::LastResort,
-                    _ => Routable::No,
+                    (Lifecycle::Serving, NodeState::Alive) => Routability::Yes,
+                    (Lifecycle::Serving, NodeState::Suspect) => Routability::LastResort,
+                    _ => Routability::No,
                 };
                 assert_eq!(view.routable(&view.record.instances[0]), expected);
                 let snapshot = Snapshot { nodes: vec![view] };
                 let listed = snapshot.routable(InstanceKind::Worker).count();
-                assert_eq!(listed, usize::from(expected != Routable::No));
+                assert_eq!(listed, usize::from(expected != Routability::No));
             }
         }
     }
 
     #[test]
-    fn a_node_is_where_its_liveliest_instance_is() {
+    fn node_lifecycle_follows_most_active_instance() {
         let mut record = NodeRecord::clone(&view(NodeState::Alive, Lifecycle::Drained).record);
         assert_eq!(record.lifecycle(), Lifecycle::Drained);
         let endpoint = EndpointName::new("a/b/d").expect("name");
@@ -323,14 +322,14 @@ mod tests {
     }
 
     #[test]
-    fn old_withdrawals_are_forgotten_in_order() {
-        let mut withdrawn = Withdrawn::default();
-        for version in 1..=Withdrawn::KEPT as u64 + 2 {
-            withdrawn.add(version, version);
+    fn removal_log_truncates_oldest_entries() {
+        let mut removals = RemovalLog::default();
+        for version in 1..=RemovalLog::MAX_ENTRIES as u64 + 2 {
+            removals.add(version, version);
         }
-        assert_eq!((withdrawn.recent.len(), withdrawn.forgotten), (Withdrawn::KEPT, 2));
-        withdrawn.add(5, 99);
-        assert_eq!(withdrawn.recent.last(), Some(&(5, 99)), "one entry for an endpoint");
-        assert_eq!(withdrawn.recent.len(), Withdrawn::KEPT);
+        assert_eq!((removals.recent.len(), removals.truncated_version), (RemovalLog::MAX_ENTRIES, 2));
+        removals.add(5, 99);
+        assert_eq!(removals.recent.last(), Some(&(5, 99)), "one entry for an endpoint");
+        assert_eq!(removals.recent.len(), RemovalLog::MAX_ENTRIES);
     }
 }

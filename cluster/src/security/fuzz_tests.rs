@@ -1,5 +1,5 @@
-//! Gossip datagrams from an enemy: altered, forged, replayed, cut short, too long, or sealed by somebody who holds a key
-//! and sends nonsense. No panic, no growth without bound. Runs for `STARLING_FUZZ_SECONDS`, else for a moment.
+//! Fuzzes gossip with corrupted, forged, replayed and authentic but malformed datagrams. Runs for
+//! `STARLING_FUZZ_SECONDS` (default 1).
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -14,28 +14,28 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
 use super::*;
-use crate::membership::Driver;
-use crate::membership::Effect;
+use crate::membership::SwimDriver;
+use crate::membership::SwimEffect;
 use crate::membership::Identity;
 
 const CLUSTER: &str = "fuzz";
-/// Members that an enemy with a key can make up before the victim is begun anew.
-const ROUNDS_OF_ONE_VICTIM: u64 = 2_000;
+/// Limits how many fake members an attacker with a valid key can create.
+const ROUNDS_PER_RESET: u64 = 2_000;
 
 fn address(port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], port))
 }
 
-fn driver(name: &str, port: u16, seed: u64) -> Driver {
+fn driver(name: &str, port: u16, seed: u64) -> SwimDriver {
     let node = NodeId::new(name).expect("name");
-    Driver::new(Identity::new(node, address(port), Incarnation(2)), seed, Duration::from_secs(1))
+    SwimDriver::new(Identity::new(node, address(port), Incarnation(2)), seed, Duration::from_secs(1))
 }
 
-/// Payloads that a small cluster sends in its first seconds: announcements, feeds, probes, gossip, rumours, goodbyes.
+/// Captures the gossip payloads of a four-node cluster during its first ten seconds.
 fn corpus(seed: u64) -> Vec<Vec<u8>> {
-    let mut drivers: Vec<Driver> = (0..4).map(|n| driver(&format!("n{n}"), 1 + n, seed + u64::from(n))).collect();
+    let mut drivers: Vec<SwimDriver> = (0..4).map(|n| driver(&format!("n{n}"), 1 + n, seed + u64::from(n))).collect();
     drivers.iter_mut().skip(1).for_each(|driver| driver.set_seeds(vec![address(1)]));
-    let (mut all, mut now) = (Vec::new(), Duration::from_secs(1));
+    let (mut payloads, mut now) = (Vec::new(), Duration::from_secs(1));
     for step in 0..200u64 {
         now += Duration::from_millis(50);
         let mut sent = Vec::new();
@@ -45,7 +45,7 @@ fn corpus(seed: u64) -> Vec<Vec<u8>> {
                 driver.announce_version(step, None);
             }
             for effect in driver.take_effects() {
-                if let Effect::Send { to, payload } = effect {
+                if let SwimEffect::Send { to, payload } = effect {
                     sent.push((from, to, payload));
                 }
             }
@@ -55,24 +55,24 @@ fn corpus(seed: u64) -> Vec<Vec<u8>> {
             if let Some(driver) = drivers.get_mut(to) {
                 assert_eq!(driver.receive(address(from), &payload, now), Ok(()));
             }
-            all.push(payload);
+            payloads.push(payload);
         }
     }
-    assert!(all.len() > 100 && drivers[0].members().len() == 3, "{} payloads", all.len());
-    all
+    assert!(payloads.len() > 100 && drivers[0].members().len() == 3, "{} payloads", payloads.len());
+    payloads
 }
 
-fn alter(bytes: &mut Vec<u8>, rng: &mut StdRng, other: &[u8]) {
+fn mutate(bytes: &mut Vec<u8>, rng: &mut StdRng, other: &[u8]) {
     for _ in 0..rng.random_range(0..5) {
-        let at = rng.random_range(0..=bytes.len());
+        let index = rng.random_range(0..=bytes.len());
         match rng.random_range(0..6) {
-            0 if at < bytes.len() => drop(bytes.remove(at)),
-            1 => bytes.insert(at, rng.random()),
-            2 => bytes.truncate(at),
+            0 if index < bytes.len() => drop(bytes.remove(index)),
+            1 => bytes.insert(index, rng.random()),
+            2 => bytes.truncate(index),
             3 => bytes.extend_from_slice(&other[..rng.random_range(0..=other.len())]),
             4 => bytes.resize(rng.random_range(0..2_000), rng.random()),
             _ => {
-                if let Some(byte) = bytes.get_mut(at) {
+                if let Some(byte) = bytes.get_mut(index) {
                     *byte ^= 1 << rng.random_range(0..8);
                 }
             }
@@ -80,33 +80,32 @@ fn alter(bytes: &mut Vec<u8>, rng: &mut StdRng, other: &[u8]) {
     }
 }
 
-/// A node under attack, and the enemy's tools: its own sealer under the key, and one under another key.
-struct Scene {
-    opener: Opener,
-    victim: Driver,
-    insider: Sealer,
-    stranger: Sealer,
-    heard: Vec<Vec<u8>>,
+/// A victim node and two attackers: one with a valid key and one without.
+struct Harness {
+    opener: GossipOpener,
+    victim: SwimDriver,
+    insider: GossipSealer,
+    outsider: GossipSealer,
+    captured: Vec<Vec<u8>>,
 }
 
-impl Scene {
+impl Harness {
     fn new(seed: u64) -> Self {
         let ring = KeyRing::from(ClusterKey::from_bytes([1; 32]));
         let ring = ring.add(ClusterKey::from_bytes([2; 32])).expect("added");
-        let keys = ring.seal_keys();
-        let strange = KeyRing::from(ClusterKey::from_bytes([3; 32])).seal_keys();
-        let sender = |salt| SenderId::new(&NodeId::new("enemy").expect("name"), Incarnation(1), salt);
+        let keys = ring.gossip_keys();
+        let outsider_keys = KeyRing::from(ClusterKey::from_bytes([3; 32])).gossip_keys();
+        let sender = |salt| SenderId::new(&NodeId::new("attacker").expect("name"), Incarnation(1), salt);
         Self {
-            opener: Opener::new(keys.clone(), CLUSTER),
+            opener: GossipOpener::new(keys.clone(), CLUSTER),
             victim: driver("n0", 1, seed),
-            insider: Sealer::new(&keys[1], CLUSTER, sender(seed)),
-            stranger: Sealer::new(&strange[0], CLUSTER, sender(seed)),
-            heard: Vec::new(),
+            insider: GossipSealer::new(&keys[1], CLUSTER, sender(seed)),
+            outsider: GossipSealer::new(&outsider_keys[0], CLUSTER, sender(seed)),
+            captured: Vec::new(),
         }
     }
 
-    /// What one datagram does to a node.
-    fn receive(&mut self, datagram: &[u8], now: Duration) -> Result<(), Dropped> {
+    fn receive(&mut self, datagram: &[u8], now: Duration) -> Result<(), DropReason> {
         let payload = self.opener.open(datagram)?;
         self.victim.receive(address(9), &payload, now)
     }
@@ -116,71 +115,71 @@ impl Scene {
         let mut payload = pick(rng);
         let other = pick(rng);
         let mut datagram = match rng.random_range(0..4) {
-            // Whoever holds a key can say anything.
+            // An insider can authenticate arbitrary payloads.
             0 => {
-                alter(&mut payload, rng, &other);
-                payload.truncate(DATAGRAM_MAX - SEAL_OVERHEAD);
+                mutate(&mut payload, rng, &other);
+                payload.truncate(MAX_DATAGRAM_BYTES - SEAL_OVERHEAD);
                 self.insider.seal(&payload).expect("within the limit")
             }
-            1 => self.stranger.seal(&payload).expect("within the limit"),
-            2 if !self.heard.is_empty() => self.heard[rng.random_range(0..self.heard.len())].clone(),
+            1 => self.outsider.seal(&payload).expect("within the limit"),
+            2 if !self.captured.is_empty() => self.captured[rng.random_range(0..self.captured.len())].clone(),
             _ => self.insider.seal(&payload).expect("within the limit"),
         };
         if rng.random_bool(0.3) {
-            alter(&mut datagram, rng, &other);
-        } else if self.heard.len() < 64 {
-            self.heard.push(datagram.clone());
+            mutate(&mut datagram, rng, &other);
+        } else if self.captured.len() < 64 {
+            self.captured.push(datagram.clone());
         }
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             let first = self.receive(&datagram, now);
-            let again = self.receive(&datagram, now);
+            let replay = self.receive(&datagram, now);
             self.victim.tick(now);
-            (first, again)
+            (first, replay)
         }));
-        let (_, again) = outcome.unwrap_or_else(|_| panic!("the input that did it: {datagram:?}"));
-        assert!(again.is_err(), "one datagram is taken at most once: {datagram:?}");
+        let (_, replay) = outcome.unwrap_or_else(|_| panic!("panicked on input {datagram:?}"));
+        assert!(replay.is_err(), "replayed datagram was accepted: {datagram:?}");
         datagram
     }
 }
 
 #[test]
-fn fuzz_gossip_datagrams_are_dropped_or_taken_once_and_never_a_panic() {
+fn fuzz_gossip_datagrams() {
     let seconds = std::env::var_os("STARLING_FUZZ_SECONDS").and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
     let seed = crate::transport::wire::fuzz::initial_seed();
     let (mut rng, corpus) = (StdRng::seed_from_u64(seed), corpus(seed));
-    let (mut scene, mut rounds) = (Scene::new(seed), 0_u64);
+    let (mut harness, mut rounds) = (Harness::new(seed), 0_u64);
     while Instant::now() < end {
         rounds += 1;
-        if rounds.is_multiple_of(ROUNDS_OF_ONE_VICTIM) {
-            scene = Scene::new(seed.wrapping_add(rounds));
+        if rounds.is_multiple_of(ROUNDS_PER_RESET) {
+            harness = Harness::new(seed.wrapping_add(rounds));
         }
-        scene.round(&mut rng, &corpus, Duration::from_secs(1) + Duration::from_millis(rounds));
-        let sent = scene.victim.take_effects().into_iter().filter_map(|effect| match effect {
-            Effect::Send { payload, .. } => Some(payload.len()),
+        harness.round(&mut rng, &corpus, Duration::from_secs(1) + Duration::from_millis(rounds));
+        let sent = harness.victim.take_effects().into_iter().filter_map(|effect| match effect {
+            SwimEffect::Send { payload, .. } => Some(payload.len()),
             _ => None,
         });
         let (packets, longest) = sent.fold((0, 0), |(packets, longest), length| (packets + 1, longest.max(length)));
-        assert!(packets <= 200, "one datagram made {packets}, seed {seed}, round {rounds}");
-        assert!(longest + SEAL_OVERHEAD <= DATAGRAM_MAX, "an answer of {longest} bytes, seed {seed}, round {rounds}");
+        assert!(packets <= 200, "one datagram triggered {packets} packets, seed {seed}, round {rounds}");
+        assert!(longest + SEAL_OVERHEAD <= MAX_DATAGRAM_BYTES, "response of {longest} bytes, seed {seed}, round {rounds}");
     }
     println!("{rounds} datagrams");
 }
 
 #[test]
-fn every_reason_to_drop_has_its_own_label() {
-    let mut scene = Scene::new(1);
-    let good = scene.insider.seal(b"\x07nonsense").expect("seals");
+fn drop_reasons_have_distinct_labels() {
+    let mut harness = Harness::new(1);
+    let good = harness.insider.seal(b"\x07nonsense").expect("seals");
     let mut forged = good.clone();
     *forged.last_mut().expect("bytes") ^= 1;
     let mut versioned = good.clone();
     versioned[0] = 9;
-    let strange = scene.stranger.seal(b"x").expect("seals");
+    let wrong_key = harness.outsider.seal(b"x").expect("seals");
     let now = Duration::from_secs(1);
-    let told: Vec<&str> = [&forged[..], &versioned, &strange, &good[..10], &[0; DATAGRAM_MAX + 1], &good, &good]
+    let actual: Vec<&str> = [&forged[..], &versioned, &wrong_key, &good[..10], &[0; MAX_DATAGRAM_BYTES + 1], &good, &good]
         .iter()
-        .map(|datagram| scene.receive(datagram, now).expect_err("dropped").label())
+        .map(|datagram| harness.receive(datagram, now).expect_err("dropped").label())
         .collect();
     let labels = ["forged", "version", "unknown_key", "short", "oversized", "malformed", "replayed"];
-    assert_eq!(told, labels);
+    assert_eq!(actual, labels);
 }

@@ -1,9 +1,7 @@
-//! The cluster's keys and what they protect: sealed gossip datagrams, TLS for links and sessions.
+//! Cluster keys, gossip encryption, and mutual TLS for links and sessions.
 //!
-//! Called by membership and links. A node without a key that the others accept learns nothing and changes nothing. A
-//! key is never printed or logged, and leaves the process only in its file and inside TLS. Reading order: `key` (one
-//! secret), `ring` (those in force), `key_file`, `live` (the ring of a running node), `seal` (gossip), `certificates`,
-//! `trust`, `tls`, `fading` (sessions end with their key).
+//! A node without an accepted key can neither read nor modify cluster state. Keys are never logged
+//! and leave the process only in the key file or over TLS.
 
 mod keys;
 mod gossip_encryption;
@@ -12,27 +10,27 @@ mod tls;
 #[cfg(test)]
 mod fuzz_tests;
 
-pub use tls::revocable_stream::Fading;
+pub use tls::revocable_stream::RevocableStream;
 pub use keys::cluster_key::ClusterKey;
 pub use keys::cluster_key::KeyId;
 pub use keys::cluster_key::KeyIdError;
 pub(crate) use keys::cluster_key::SecretText;
-pub use keys::file::KeyError;
-pub use keys::live_ring::Changed;
-pub use keys::live_ring::Keys;
-pub use keys::ring::KEYS_MAX;
+pub use keys::file::KeyFileError;
+pub use keys::live_ring::KeyRingUpdate;
+pub use keys::live_ring::LiveKeyRing;
+pub use keys::ring::MAX_KEYS;
 pub use keys::ring::KeyRing;
-pub use keys::ring::NotARing;
-pub use keys::ring::RingError;
-pub use gossip_encryption::DATAGRAM_MAX;
-pub use gossip_encryption::Dropped;
+pub use keys::ring::ParseKeyRingError;
+pub use keys::ring::KeyRingError;
+pub use gossip_encryption::MAX_DATAGRAM_BYTES;
+pub use gossip_encryption::DropReason;
 pub use gossip_encryption::OVERHEAD as SEAL_OVERHEAD;
-pub use gossip_encryption::Opener;
-pub use gossip_encryption::SealKey;
-pub use gossip_encryption::Sealer;
+pub use gossip_encryption::GossipOpener;
+pub use gossip_encryption::GossipKey;
+pub use gossip_encryption::GossipSealer;
 pub use gossip_encryption::SenderId;
-pub use tls::buffered_socket::Socket;
+pub use tls::buffered_socket::BufferedSocket;
 pub use tls::Alpn;
 pub use tls::Connection;
-pub use tls::Tls;
+pub use tls::ClusterTls;
 pub use tls::TlsError;

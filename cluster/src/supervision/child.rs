@@ -1,7 +1,7 @@
-//! What a supervisor needs to know about a child, and the wrapper that every supervised actor runs in.
+//! Child specifications and the wrapper around every supervised actor.
 //!
-//! The wrapper counts messages, drops the state as soon as the actor fails (before the parent hears of it),
-//! and lets [`super::ActorBook::inject_panic`] in. Actor files stay plain [`ractor::Actor`]s.
+//! The wrapper tracks mailbox depth, supports panic injection and drops a failed actor's state
+//! before the supervisor is notified.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -21,27 +21,27 @@ use super::ActorState;
 use super::ActorStats;
 use super::Handle;
 
-/// When a child that ended is started again.
+/// Determines whether a terminated child is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restart {
-    /// Always.
+    /// Always restart.
     Permanent,
-    /// When it panicked, returned an error or was killed; not when it stopped by itself.
+    /// Restart after a panic, error or kill, but not after a normal stop.
     Transient,
-    /// Never; its place is given up when it ends.
+    /// Never restart. The child is removed when it terminates.
     Temporary,
 }
 
 type StartFn = dyn Fn(ActorCell) -> BoxFuture<'static, Result<ActorCell, SpawnErr>> + Send + Sync;
 
-/// How to start one child, as often as needed.
+/// Describes how to start and restart a child actor.
 #[derive(Clone)]
 pub struct ChildSpec {
-    /// Unique among its siblings; the last part of its path.
+    /// Last segment of the actor's path. Must be unique among siblings.
     pub name: String,
-    /// What it is, for tables and the restart counter's label.
+    /// Actor type, used in listings and as a metric label.
     pub kind: &'static str,
-    /// When to start it again.
+    /// Condition under which the child is restarted.
     pub restart: Restart,
     pub(crate) stats: Arc<ActorStats>,
     pub(crate) start: Arc<StartFn>,
@@ -53,24 +53,25 @@ impl std::fmt::Debug for ChildSpec {
     }
 }
 
-/// A child whose actor and arguments `make` builds for every start; `handle` leads to the living one.
+/// Creates a child specification. Each start calls `factory` and points `handle` at the new
+/// instance.
 ///
-/// Starting runs in the supervisor: `pre_start` is short, long work belongs into messages or tasks.
+/// The supervisor awaits `pre_start`, so long-running work belongs in messages or tasks.
 pub fn child<A: Actor>(
     name: impl Into<String>,
     kind: &'static str,
     restart: Restart,
     handle: &Handle<A::Msg>,
-    make: impl FnMut() -> (A, A::Arguments) + Send + 'static,
+    factory: impl FnMut() -> (A, A::Arguments) + Send + 'static,
 ) -> ChildSpec {
     let stats = handle.stats().clone();
-    let (handle, make) = (handle.clone(), Mutex::new(make));
+    let (handle, factory) = (handle.clone(), Mutex::new(factory));
     let start = move |supervisor: ActorCell| {
-        let (inner, arguments) = (make.lock().unwrap_or_else(PoisonError::into_inner))();
+        let (inner, arguments) = (factory.lock().unwrap_or_else(PoisonError::into_inner))();
         let handle = handle.clone();
         async move {
             let actor = Supervised { inner, stats: handle.stats().clone() };
-            let (actor, _ended) = Actor::spawn_linked(None, actor, arguments, supervisor).await?;
+            let (actor, _join_handle) = Actor::spawn_linked(None, actor, arguments, supervisor).await?;
             Ok(handle.set(actor))
         }
         .boxed()
@@ -79,14 +80,14 @@ pub fn child<A: Actor>(
 }
 
 impl ChildSpec {
-    /// Runs `reachable` after each start, when the child's handle leads to its new life and no earlier.
-    pub fn then(mut self, reachable: impl Fn() + Send + Sync + 'static) -> Self {
-        let (start, reachable) = (self.start, Arc::new(reachable));
+    /// Runs `callback` after each start, once the child's handle points at the new instance.
+    pub fn on_started(mut self, callback: impl Fn() + Send + Sync + 'static) -> Self {
+        let (start, callback) = (self.start, Arc::new(callback));
         self.start = Arc::new(move |supervisor| {
-            let (starting, reachable) = (start(supervisor), reachable.clone());
+            let (starting, callback) = (start(supervisor), callback.clone());
             async move {
                 let cell = starting.await?;
-                reachable();
+                callback();
                 Ok(cell)
             }
             .boxed()
@@ -95,91 +96,90 @@ impl ChildSpec {
     }
 }
 
-/// An actor and what supervision adds around it.
 pub(crate) struct Supervised<A> {
     pub(crate) inner: A,
     pub(crate) stats: Arc<ActorStats>,
 }
 
-/// The actor's state; taken out and dropped when it fails or stops, so that its guards run at that moment.
-pub(crate) struct Life<A: Actor>(Option<A::State>);
+/// Holds the actor's state so that it can be dropped as soon as the actor fails or stops.
+pub(crate) struct StateSlot<A: Actor>(Option<A::State>);
 
 impl<A: Actor> Supervised<A> {
-    /// Runs one handler; a panic or an error drops the state before anybody is told.
-    async fn guarded<'a, F>(&self, life: &'a mut Life<A>, run: impl FnOnce(&'a mut A::State) -> F) -> Outcome
+    /// Runs a handler and converts a panic into an error.
+    async fn run_handler<'a, F>(&self, slot: &'a mut StateSlot<A>, run: impl FnOnce(&'a mut A::State) -> F) -> HandlerResult
     where
-        F: Future<Output = Outcome>,
+        F: Future<Output = HandlerResult>,
     {
-        let Some(state) = life.0.as_mut() else { return Err("the actor has no state any more".into()) };
+        let Some(state) = slot.0.as_mut() else { return Err("actor state was already dropped".into()) };
         match AssertUnwindSafe(async { run(state).await }).catch_unwind().await {
-            Ok(outcome) => outcome,
-            Err(panic) => Err(panic_text(panic.as_ref()).into()),
+            Ok(result) => result,
+            Err(panic) => Err(panic_message(panic.as_ref()).into()),
         }
     }
 }
 
-type Outcome = Result<(), ActorProcessingErr>;
+type HandlerResult = Result<(), ActorProcessingErr>;
 
 impl<A: Actor> Actor for Supervised<A> {
     type Msg = A::Msg;
-    type State = Life<A>;
+    type State = StateSlot<A>;
     type Arguments = A::Arguments;
 
     async fn pre_start(
         &self,
         myself: ActorRef<A::Msg>,
         arguments: A::Arguments,
-    ) -> Result<Life<A>, ActorProcessingErr> {
-        self.stats.born();
-        Ok(Life(Some(self.inner.pre_start(myself, arguments).await?)))
+    ) -> Result<StateSlot<A>, ActorProcessingErr> {
+        self.stats.record_start();
+        Ok(StateSlot(Some(self.inner.pre_start(myself, arguments).await?)))
     }
 
-    async fn post_start(&self, myself: ActorRef<A::Msg>, life: &mut Life<A>) -> Outcome {
+    async fn post_start(&self, myself: ActorRef<A::Msg>, slot: &mut StateSlot<A>) -> HandlerResult {
         self.stats.set_state(ActorState::Running);
-        let outcome = self.guarded(life, |state| self.inner.post_start(myself, state)).await;
-        end_if_failed(life, outcome)
+        let result = self.run_handler(slot, |state| self.inner.post_start(myself, state)).await;
+        drop_state_on_error(slot, result)
     }
 
-    async fn post_stop(&self, myself: ActorRef<A::Msg>, life: &mut Life<A>) -> Outcome {
+    async fn post_stop(&self, myself: ActorRef<A::Msg>, slot: &mut StateSlot<A>) -> HandlerResult {
         self.stats.set_state(ActorState::Stopping);
-        let outcome = self.guarded(life, |state| self.inner.post_stop(myself, state)).await;
-        drop(life.0.take());
-        outcome
+        let result = self.run_handler(slot, |state| self.inner.post_stop(myself, state)).await;
+        drop(slot.0.take());
+        result
     }
 
-    async fn handle(&self, myself: ActorRef<A::Msg>, message: A::Msg, life: &mut Life<A>) -> Outcome {
-        self.stats.taken();
+    async fn handle(&self, myself: ActorRef<A::Msg>, message: A::Msg, slot: &mut StateSlot<A>) -> HandlerResult {
+        self.stats.record_dequeue();
         let run = |state| async move {
-            self.stats.panic_if_asked();
+            self.stats.panic_if_injected();
             self.inner.handle(myself, message, state).await
         };
-        let outcome = self.guarded(life, run).await;
-        end_if_failed(life, outcome)
+        let result = self.run_handler(slot, run).await;
+        drop_state_on_error(slot, result)
     }
 
     async fn handle_supervisor_evt(
         &self,
         myself: ActorRef<A::Msg>,
         event: SupervisionEvent,
-        life: &mut Life<A>,
-    ) -> Outcome {
+        slot: &mut StateSlot<A>,
+    ) -> HandlerResult {
         let run = |state| async move {
-            self.stats.panic_if_asked();
+            self.stats.panic_if_injected();
             self.inner.handle_supervisor_evt(myself, event, state).await
         };
-        let outcome = self.guarded(life, run).await;
-        end_if_failed(life, outcome)
+        let result = self.run_handler(slot, run).await;
+        drop_state_on_error(slot, result)
     }
 }
 
-fn end_if_failed<A: Actor>(life: &mut Life<A>, outcome: Outcome) -> Outcome {
-    if outcome.is_err() {
-        drop(life.0.take());
+fn drop_state_on_error<A: Actor>(slot: &mut StateSlot<A>, result: HandlerResult) -> HandlerResult {
+    if result.is_err() {
+        drop(slot.0.take());
     }
-    outcome
+    result
 }
 
-pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+pub(super) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    format!("panic: {}", text.unwrap_or("no text"))
+    format!("panic: {}", text.unwrap_or("no message"))
 }

@@ -1,7 +1,8 @@
 //! Propagates panics that happen outside an actor's message handlers to that actor.
 //!
-//! [`FailureSignal`] covers tasks and [`StateLock`] covers state shared with tasks the actor does not own. Both kill the
-//! actor, which interrupts a running handler and skips `post_stop`. The supervisor then applies its restart policy.
+//! [`FailureSignal`] covers tasks and [`StateLock`] covers state shared with tasks the actor does
+//! not own. Both kill the actor, which interrupts a running handler and skips `post_stop`. The
+//! supervisor then applies its restart policy.
 
 use std::ops::Deref;
 use std::ops::DerefMut;
@@ -14,9 +15,10 @@ use std::thread;
 use futures::FutureExt;
 use ractor::ActorCell;
 
-use super::child::panic_text;
+use super::child::panic_message;
 
-/// Fails one instance of an actor. A signal that outlives a restart does not affect the new instance.
+/// Fails one instance of an actor. A signal that outlives a restart does not affect the new
+/// instance.
 #[derive(Debug, Clone)]
 pub struct FailureSignal(Option<ActorCell>);
 
@@ -37,7 +39,7 @@ impl FailureSignal {
         let signal = self.clone();
         AssertUnwindSafe(task).catch_unwind().map(move |result| {
             if let Err(panic) = result {
-                signal.fail(&panic_text(panic.as_ref()));
+                signal.fail(&panic_message(panic.as_ref()));
             }
         })
     }
@@ -53,7 +55,8 @@ impl FailureSignal {
     }
 }
 
-/// A mutex over actor state. A panic while the lock is held, on any task or thread, fails the actor.
+/// A mutex over actor state. A panic while the lock is held, on any task or thread, fails the
+/// actor.
 #[derive(Debug)]
 pub struct StateLock<T> {
     state: Mutex<T>,
@@ -66,12 +69,14 @@ impl<T> StateLock<T> {
         Self { state: Mutex::new(state), signal }
     }
 
-    /// Locks the state. Returns `None` if the lock is poisoned, in which case the actor is already restarting.
+    /// Locks the state. Returns `None` if the lock is poisoned, in which case the actor is already
+    /// restarting.
     pub fn lock(&self) -> Option<StateGuard<'_, T>> {
         self.state.lock().ok().map(|state| self.guard(state))
     }
 
-    /// Locks the state even if poisoned, for state that holds resources to release while the actor is torn down.
+    /// Locks the state even if poisoned, for state that holds resources to release while the actor
+    /// is torn down.
     pub fn lock_ignoring_poison(&self) -> StateGuard<'_, T> {
         self.guard(self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -1,8 +1,7 @@
-//! A typed way to an actor that survives its restarts.
+//! Typed actor handle that survives restarts.
 //!
-//! Called by everybody who talks to an actor. Never waits for a restart: while the actor is down a send
-//! fails at once as [`Unavailable`], and the caller decides. Bounds: the mailbox behind it is unbounded, so
-//! whoever sends bounds the work before (credits, permits); [`ActorStats::mailbox_depth`] shows what waits.
+//! Sends fail immediately with [`ActorUnavailable`] while the actor is down. Mailboxes are
+//! unbounded, so senders must apply their own backpressure with credits or permits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,35 +15,35 @@ use ractor::RpcReplyPort;
 use thiserror::Error;
 
 use super::ActorStats;
-use crate::error::Fault;
-use crate::error::FaultKind;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
 
-/// Why an actor gave no answer.
+/// Error from sending to or calling an actor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Unavailable {
-    /// It is not running: being restarted, stopped, or not started yet.
+pub enum ActorUnavailable {
+    /// The actor is restarting, stopped or not yet started.
     #[error("actor {0} is not running")]
     NotRunning(Arc<str>),
-    /// It did not answer in time; it may still do the work.
-    #[error("actor {path} gave no answer within {waited_ms} ms")]
+    /// The call timed out. The actor may still process the request.
+    #[error("actor {path} did not respond within {timeout_ms} ms")]
     Timeout {
-        /// Its path.
+        /// Path in the supervision tree.
         path: Arc<str>,
-        /// The time allowed, milliseconds.
-        waited_ms: u64,
+        /// The timeout that expired.
+        timeout_ms: u64,
     },
-    /// It died or dropped the question.
-    #[error("actor {0} dropped the question")]
+    /// The actor terminated or dropped the reply port.
+    #[error("actor {0} dropped the request")]
     Dropped(Arc<str>),
 }
 
-impl From<Unavailable> for Fault {
-    fn from(error: Unavailable) -> Self {
-        Fault::new(FaultKind::Unavailable, error.to_string())
+impl From<ActorUnavailable> for RpcError {
+    fn from(error: ActorUnavailable) -> Self {
+        RpcError::new(RpcErrorKind::Unavailable, error.to_string())
     }
 }
 
-/// Cloneable address of one actor. Made empty, filled when its [`super::ChildSpec`] is started.
+/// Cloneable actor address. It is bound each time the actor's [`super::ChildSpec`] starts.
 pub struct Handle<M> {
     inner: Arc<Inner<M>>,
 }
@@ -73,60 +72,61 @@ impl<M: Message> Default for Handle<M> {
 }
 
 impl<M: Message> Handle<M> {
-    /// An address without an actor behind it yet.
+    /// Creates an unbound handle.
     #[must_use]
     pub fn new() -> Self {
         Self { inner: Arc::new(Inner { slot: ArcSwapOption::empty(), stats: Arc::new(ActorStats::default()) }) }
     }
 
-    /// Returns a handle that stays bound to `actor` instead of following restarts. It shares this handle's statistics.
+    /// Returns a handle that stays bound to `actor` instead of following restarts. It shares this
+    /// handle's statistics.
     #[must_use]
     pub fn pinned_to(&self, actor: ActorRef<M>) -> Self {
         Self { inner: Arc::new(Inner { slot: ArcSwapOption::from_pointee(actor), stats: self.inner.stats.clone() }) }
     }
 
-    /// Sends a message without waiting. An `Ok` says that it is in the mailbox of a living actor.
-    pub fn cast(&self, message: M) -> Result<(), Unavailable> {
+    /// Sends a message without waiting. `Ok` means that the message was enqueued.
+    pub fn cast(&self, message: M) -> Result<(), ActorUnavailable> {
         let slot = self.inner.slot.load();
         let Some(actor) = slot.as_ref() else { return Err(self.not_running()) };
-        self.inner.stats.sent();
+        self.inner.stats.record_enqueue();
         actor.send_message(message).map_err(|_| {
-            self.inner.stats.taken();
+            self.inner.stats.record_dequeue();
             self.not_running()
         })
     }
 
-    /// Asks and waits for the answer, at most `timeout`.
+    /// Sends a request and waits up to `timeout` for the response.
     pub async fn call<T: Send + 'static>(
         &self,
         build: impl FnOnce(RpcReplyPort<T>) -> M,
         timeout: Duration,
-    ) -> Result<T, Unavailable> {
+    ) -> Result<T, ActorUnavailable> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.cast(build(RpcReplyPort::from((sender, timeout))))?;
         match tokio::time::timeout(timeout, receiver).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(Unavailable::Dropped(self.inner.stats.path())),
-            Err(_) => Err(Unavailable::Timeout {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(_)) => Err(ActorUnavailable::Dropped(self.inner.stats.path())),
+            Err(_) => Err(ActorUnavailable::Timeout {
                 path: self.inner.stats.path(),
-                waited_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+                timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             }),
         }
     }
 
-    /// Whether messages are taken now.
+    /// Returns whether the actor currently accepts messages.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.actor().is_some_and(|actor| actor.get_status() <= ActorStatus::Upgrading)
     }
 
-    /// The actor behind it now. Do not keep it: after a restart it is dead.
+    /// Returns the current instance. A restart invalidates the reference.
     #[must_use]
     pub fn actor(&self) -> Option<ActorRef<M>> {
         self.inner.slot.load().as_ref().map(|actor| actor.as_ref().clone())
     }
 
-    /// Depth, restarts, state.
+    /// Returns the actor's mailbox depth, restart count and state.
     #[must_use]
     pub fn stats(&self) -> &Arc<ActorStats> {
         &self.inner.stats
@@ -138,7 +138,7 @@ impl<M: Message> Handle<M> {
         cell
     }
 
-    fn not_running(&self) -> Unavailable {
-        Unavailable::NotRunning(self.inner.stats.path())
+    fn not_running(&self) -> ActorUnavailable {
+        ActorUnavailable::NotRunning(self.inner.stats.path())
     }
 }

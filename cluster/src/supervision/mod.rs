@@ -1,10 +1,9 @@
-//! Supervision: every actor of a node is a child of a supervisor, is restarted when it dies, and is listed.
+//! OTP-style supervision trees on top of ractor.
 //!
-//! ractor gives actors, links between parent and child, and the news that a child ended. This module adds
-//! what it leaves open: child specifications, restart with exponential backoff and an intensity limit
-//! ([`Policy`]), an ordered stop from leaf to root, handles that survive a restart ([`Handle`]), and the book
-//! of all actors ([`ActorBook`]). An actor file needs nothing of it: it implements [`ractor::Actor`] and keeps
-//! its resources in its state, where they are dropped under panic, error, kill, stop and drain alike.
+//! This module adds child specifications, restarts with exponential backoff and an intensity limit
+//! ([`RestartPolicy`]), ordered shutdown, handles that survive restarts ([`Handle`]) and an
+//! [`ActorRegistry`]. Actors implement plain [`ractor::Actor`] and keep their resources in their
+//! state, which is dropped on every exit path.
 
 mod registry;
 mod child;
@@ -18,8 +17,8 @@ mod supervisor_handle;
 #[cfg(test)]
 mod tests;
 
-pub use registry::ActorBook;
-pub use registry::ActorRow;
+pub use registry::ActorRegistry;
+pub use registry::ActorInfo;
 pub use registry::ActorState;
 pub use registry::ActorStats;
 pub use child::ChildSpec;
@@ -29,9 +28,9 @@ pub use failure::FailureSignal;
 pub use failure::StateGuard;
 pub use failure::StateLock;
 pub use handle::Handle;
-pub use handle::Unavailable;
-pub use restart_policy::Policy;
+pub use handle::ActorUnavailable;
+pub use restart_policy::RestartPolicy;
 pub use tasks::TaskOwner;
-pub use tasks::Tasks;
-pub use supervisor_handle::SuperviseError;
+pub use tasks::TaskSpawner;
+pub use supervisor_handle::SupervisorError;
 pub use supervisor_handle::SupervisorHandle;

@@ -1,7 +1,6 @@
-//! The list of all actors of a node, as `starling actors` shows it, and the injection of a panic into one.
+//! Registry of a node's actors, for `starling actors` and panic injection.
 //!
-//! Written by supervisors; read by control operations. Never holds an actor alive: an entry leaves with its
-//! child. Bounds: one row an actor.
+//! Supervisors add and remove entries along with their children.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,25 +23,25 @@ use ractor::ActorRef;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Where an actor is in its life.
+/// Lifecycle state of an actor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ActorState {
-    /// Started for the first time, not running yet.
+    /// Initializing for the first time.
     Starting,
-    /// Takes messages.
+    /// Processing messages.
     Running,
-    /// Died; waits for its restart.
+    /// Terminated and waiting for the restart backoff.
     Restarting,
-    /// Asked to stop.
+    /// Shutting down.
     Stopping,
-    /// Ended and not to be restarted.
+    /// Terminated permanently.
     Stopped,
 }
 
 impl ActorState {
     const ALL: [Self; 5] = [Self::Starting, Self::Running, Self::Restarting, Self::Stopping, Self::Stopped];
 
-    /// A fixed word for tables.
+    /// Returns the lowercase display name.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -55,7 +54,7 @@ impl ActorState {
     }
 }
 
-/// What is counted about one actor, over all its restarts.
+/// Per-actor statistics that persist across restarts.
 #[derive(Debug, Default)]
 pub struct ActorStats {
     path: OnceLock<Arc<str>>,
@@ -68,59 +67,60 @@ pub struct ActorStats {
 }
 
 impl ActorStats {
-    /// Its path in the tree, `links/gpu-1` say; empty before it was added to a supervisor.
+    /// Returns the path in the supervision tree, such as `links/gpu-1`. Empty until the actor is
+    /// added to a supervisor.
     pub fn path(&self) -> Arc<str> {
         self.path.get().cloned().unwrap_or_else(|| Arc::from(""))
     }
 
-    /// Messages sent through its handle and not handled yet.
+    /// Returns the number of queued messages that were sent through the actor's handle.
     pub fn mailbox_depth(&self) -> u64 {
         u64::try_from(self.depth.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
-    /// How often it was started again.
+    /// Returns the restart count.
     pub fn restarts(&self) -> u64 {
         self.restarts.load(Ordering::Relaxed)
     }
 
-    /// Where it is in its life.
+    /// Returns the lifecycle state.
     pub fn state(&self) -> ActorState {
         ActorState::ALL.get(usize::from(self.state.load(Ordering::Relaxed))).copied().unwrap_or(ActorState::Stopped)
     }
 
-    /// Time since its last start.
+    /// Returns the time since the last start.
     pub fn uptime(&self) -> Duration {
-        lock(&self.started).map_or(Duration::ZERO, |at| at.elapsed())
+        lock(&self.started).map_or(Duration::ZERO, |started| started.elapsed())
     }
 
     pub(crate) fn set_path(&self, path: &str) {
-        // A handle may be given to a second child specification only by mistake; the first path stays.
+        // Keep the first path if a handle is mistakenly used for two children.
         self.path.get_or_init(|| Arc::from(path));
     }
 
-    /// Who it ends with besides its supervisor.
+    /// Records the owner whose termination also stops this actor.
     pub fn set_owner(&self, owner: &str) {
         self.owner.get_or_init(|| Arc::from(owner));
     }
 
-    pub(crate) fn sent(&self) {
+    pub(crate) fn record_enqueue(&self) {
         self.depth.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A message left the mailbox. Those an actor sends to itself were never counted in, so zero is the floor.
-    pub(crate) fn taken(&self) {
-        let down = |depth: i64| (depth > 0).then_some(depth - 1);
-        self.depth.fetch_update(Ordering::Relaxed, Ordering::Relaxed, down).ok();
+    /// Saturates at zero because messages that an actor sends to itself are not counted on enqueue.
+    pub(crate) fn record_dequeue(&self) {
+        let decrement = |depth: i64| (depth > 0).then_some(depth - 1);
+        self.depth.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok();
     }
 
-    /// A new life begins: the old mailbox is gone with what was in it.
-    pub(crate) fn born(&self) {
+    /// Resets per-instance statistics. A new instance starts with an empty mailbox.
+    pub(crate) fn record_start(&self) {
         self.depth.store(0, Ordering::Relaxed);
         self.panic_next.store(false, Ordering::Relaxed);
         *lock(&self.started) = Some(Instant::now());
     }
 
-    pub(crate) fn restarted(&self) {
+    pub(crate) fn record_restart(&self) {
         self.restarts.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -128,28 +128,28 @@ impl ActorStats {
         self.state.store(state as u8, Ordering::Relaxed);
     }
 
-    /// Panics once if a panic was asked for. Runs inside the actor, before it handles anything.
-    pub(crate) fn panic_if_asked(&self) {
+    /// Fires a pending injected panic. Runs inside the actor before each handler.
+    pub(crate) fn panic_if_injected(&self) {
         assert!(!self.panic_next.swap(false, Ordering::Relaxed), "panic injected into {}", self.path());
     }
 }
 
-/// One actor in a snapshot of the book.
+/// Snapshot of one actor's status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ActorRow {
-    /// Path in the tree.
+pub struct ActorInfo {
+    /// Path in the supervision tree.
     pub path: String,
-    /// What it is: `link`, `worker`, `supervisor`.
+    /// Actor type, such as `link`, `worker` or `supervisor`.
     pub kind: String,
-    /// Where in its life.
+    /// Lifecycle state.
     pub state: ActorState,
     /// Restarts since the node started.
     pub restarts: u64,
-    /// Messages waiting.
+    /// Number of queued messages.
     pub mailbox_depth: u64,
-    /// Time since its last start.
+    /// Time since the last start.
     pub uptime: Duration,
-    /// Who started it from elsewhere and takes it along: a node, or a node and the path of an actor there.
+    /// For a remotely spawned actor, the node or actor whose termination also stops it.
     #[serde(default)]
     pub owner: Option<String>,
 }
@@ -162,21 +162,21 @@ struct Entry {
 
 /// All actors of this node. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct ActorBook {
+pub struct ActorRegistry {
     entries: Arc<Mutex<BTreeMap<String, Entry>>>,
 }
 
-impl std::fmt::Debug for ActorBook {
+impl std::fmt::Debug for ActorRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ActorBook")
+        f.write_str("ActorRegistry")
     }
 }
 
-impl ActorBook {
+impl ActorRegistry {
     /// All actors, sorted by path.
     #[must_use]
-    pub fn snapshot(&self) -> Vec<ActorRow> {
-        let row = |(path, entry): (&String, &Entry)| ActorRow {
+    pub fn snapshot(&self) -> Vec<ActorInfo> {
+        let row = |(path, entry): (&String, &Entry)| ActorInfo {
             path: path.clone(),
             kind: entry.kind.to_owned(),
             state: entry.stats.state(),
@@ -188,23 +188,24 @@ impl ActorBook {
         self.lock().iter().map(row).collect()
     }
 
-    /// Makes the actor at `path` panic inside its own handler before it handles its next message, and wakes
-    /// it. False when there is no such actor or it is not running.
+    /// Makes the actor at `path` panic before it handles its next message. Returns `false` if the
+    /// actor is not running.
     pub async fn inject_panic(&self, path: &str) -> bool {
         let target = self.lock().get(path).and_then(|entry| Some((entry.stats.clone(), entry.cell.clone()?)));
         let Some((stats, cell)) = target else { return false };
         stats.panic_next.store(true, Ordering::Relaxed);
-        // A short-lived child is the wake-up: its start reaches the target's handler whatever its message type.
-        match Poke::spawn_linked(None, Poke, (), cell).await {
-            Ok((poke, _ended)) => {
-                poke.stop(None);
+        // Spawning a child wakes the target with a supervision event, regardless of its message
+        // type.
+        match WakeupActor::spawn_linked(None, WakeupActor, (), cell).await {
+            Ok((wakeup, _join_handle)) => {
+                wakeup.stop(None);
                 true
             }
             Err(_) => false,
         }
     }
 
-    pub(crate) fn put(&self, path: &str, kind: &'static str, stats: Arc<ActorStats>, cell: Option<ActorCell>) {
+    pub(crate) fn insert(&self, path: &str, kind: &'static str, stats: Arc<ActorStats>, cell: Option<ActorCell>) {
         self.lock().insert(path.to_owned(), Entry { kind, stats, cell });
     }
 
@@ -221,19 +222,19 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Lives only to make its parent look at its events.
-struct Poke;
+/// Short-lived child that triggers a supervision event in its parent.
+struct WakeupActor;
 
-struct PokeMsg;
+struct WakeupMsg;
 
-impl ractor::Message for PokeMsg {}
+impl ractor::Message for WakeupMsg {}
 
-impl Actor for Poke {
-    type Msg = PokeMsg;
+impl Actor for WakeupActor {
+    type Msg = WakeupMsg;
     type State = ();
     type Arguments = ();
 
-    async fn pre_start(&self, _myself: ActorRef<PokeMsg>, (): ()) -> Result<(), ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<WakeupMsg>, (): ()) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }

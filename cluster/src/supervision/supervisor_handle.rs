@@ -1,7 +1,4 @@
-//! The handle of a supervisor: add and remove children, stop a subtree.
-//!
-//! Called by whoever builds the actor tree; asks the actor in [`super::supervisor`]. Bounds: each question has a
-//! limit in time.
+//! Supervisor handle for adding and removing children and stopping a subtree.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -14,66 +11,65 @@ use ractor::ActorCell;
 use ractor::RpcReplyPort;
 use thiserror::Error;
 
-use super::ActorBook;
+use super::ActorRegistry;
 use super::ActorState;
 use super::ChildSpec;
 use super::Handle;
-use super::Policy;
+use super::RestartPolicy;
 use super::Restart;
-use super::Unavailable;
+use super::ActorUnavailable;
 use super::child::Supervised;
 use super::child::child;
 use super::supervisor::Supervisor;
 
-/// Longest start of a child, and longest wait for a supervisor's answer.
-const START_MAX: Duration = Duration::from_secs(60);
+/// Timeout for supervisor calls, including the child's startup.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a supervisor did not do what it was asked.
+/// Error from a supervisor operation.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum SuperviseError {
-    /// There is a child of this name.
-    #[error("there is already an actor {0}")]
+pub enum SupervisorError {
+    /// A child with this name already exists.
+    #[error("actor {0} already exists")]
     Duplicate(String),
-    /// There is no child of this name.
-    #[error("there is no actor {0}")]
+    /// No child has this name.
+    #[error("actor {0} does not exist")]
     Unknown(String),
-    /// The child's start failed; it was not added.
+    /// The child failed to start and was not added.
     #[error("actor {path} did not start: {reason}")]
     Start {
-        /// Its path.
+        /// Path in the supervision tree.
         path: String,
-        /// What it said.
+        /// The child's startup error.
         reason: String,
     },
-    /// The supervisor itself gave no answer.
+    /// The supervisor did not respond.
     #[error(transparent)]
-    Unavailable(#[from] Unavailable),
+    Unavailable(#[from] ActorUnavailable),
 }
 
-pub(super) type Reply = RpcReplyPort<Result<(), SuperviseError>>;
+pub(super) type Reply = RpcReplyPort<Result<(), SupervisorError>>;
 
-/// What a supervisor is asked.
 pub(crate) enum SupervisorMsg {
     Add(Box<ChildSpec>, Reply),
     Remove(String, Reply),
-    /// The backoff of a child is over; `life` tells a late timer from a current one.
+    /// A child's backoff expired. `epoch` identifies stale timers.
     Restart {
         name: String,
-        life: u64,
+        epoch: u64,
     },
 }
 
 impl ractor::Message for SupervisorMsg {}
 
-/// What outlives a restart of the supervisor itself.
-pub(crate) struct Shared {
+/// State that survives supervisor restarts.
+pub(crate) struct SupervisorShared {
     path: String,
-    pub(super) book: ActorBook,
-    pub(super) policy: Policy,
+    pub(super) registry: ActorRegistry,
+    pub(super) policy: RestartPolicy,
     specs: Mutex<Vec<ChildSpec>>,
 }
 
-impl Shared {
+impl SupervisorShared {
     pub(super) fn child_path(&self, name: &str) -> String {
         if self.path.is_empty() { name.to_owned() } else { format!("{}/{name}", self.path) }
     }
@@ -82,10 +78,10 @@ impl Shared {
         self.specs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn forget(&self, spec: &ChildSpec) {
-        self.specs().retain(|known| known.name != spec.name);
+    pub(super) fn unregister(&self, spec: &ChildSpec) {
+        self.specs().retain(|existing| existing.name != spec.name);
         spec.stats.set_state(ActorState::Stopped);
-        self.book.remove(&self.child_path(&spec.name));
+        self.registry.remove(&self.child_path(&spec.name));
     }
 }
 
@@ -93,8 +89,8 @@ impl Shared {
 #[derive(Clone)]
 pub struct SupervisorHandle {
     handle: Handle<SupervisorMsg>,
-    shared: Arc<Shared>,
-    /// The supervisor above and the name there; none for the root.
+    shared: Arc<SupervisorShared>,
+    /// The parent and this supervisor's name under it. `None` for the root.
     parent: Option<(Box<SupervisorHandle>, String)>,
 }
 
@@ -105,78 +101,79 @@ impl std::fmt::Debug for SupervisorHandle {
 }
 
 impl SupervisorHandle {
-    /// Starts the root supervisor of a node. It stands in the book as `root`; its children have no prefix.
-    pub async fn root(book: ActorBook, policy: Policy) -> Result<Self, SuperviseError> {
+    /// Starts a node's root supervisor, registered as `root`. Paths of its children have no prefix.
+    pub async fn root(registry: ActorRegistry, policy: RestartPolicy) -> Result<Self, SupervisorError> {
         let handle = Handle::new();
-        let shared = Arc::new(Shared { path: String::new(), book, policy, specs: Mutex::default() });
+        let shared = Arc::new(SupervisorShared { path: String::new(), registry, policy, specs: Mutex::default() });
         handle.stats().set_path("root");
         let actor = Supervised { inner: Supervisor, stats: handle.stats().clone() };
         let started = Actor::spawn(None, actor, shared.clone()).await;
-        let (actor, _ended) =
-            started.map_err(|error| SuperviseError::Start { path: "root".to_owned(), reason: error.to_string() })?;
+        let (actor, _join_handle) =
+            started.map_err(|error| SupervisorError::Start { path: "root".to_owned(), reason: error.to_string() })?;
         let cell = handle.set(actor);
-        shared.book.put("root", "supervisor", handle.stats().clone(), Some(cell));
+        shared.registry.insert("root", "supervisor", handle.stats().clone(), Some(cell));
         Ok(Self { handle, shared, parent: None })
     }
 
     /// Starts a child and keeps it running. A child that fails its first start is not added.
-    pub async fn add(&self, spec: ChildSpec) -> Result<(), SuperviseError> {
-        self.handle.call(|reply| SupervisorMsg::Add(Box::new(spec), reply), START_MAX).await?
+    pub async fn add(&self, spec: ChildSpec) -> Result<(), SupervisorError> {
+        self.handle.call(|reply| SupervisorMsg::Add(Box::new(spec), reply), START_TIMEOUT).await?
     }
 
-    /// Stops a child (kills it after the policy's `stop_max`) and waits for its end.
-    pub async fn remove(&self, name: &str) -> Result<(), SuperviseError> {
-        let patience = self.shared.policy.stop_max * 2 + START_MAX;
-        self.handle.call(|reply| SupervisorMsg::Remove(name.to_owned(), reply), patience).await?
+    /// Stops a child and waits for it to exit, killing it after the policy's `stop_timeout`.
+    pub async fn remove(&self, name: &str) -> Result<(), SupervisorError> {
+        let timeout = self.shared.policy.stop_timeout * 2 + START_TIMEOUT;
+        self.handle.call(|reply| SupervisorMsg::Remove(name.to_owned(), reply), timeout).await?
     }
 
     /// Adds a supervisor as a child.
-    pub async fn child_supervisor(&self, name: &str, policy: Policy) -> Result<Self, SuperviseError> {
-        let (path, book) = (self.shared.child_path(name), self.shared.book.clone());
-        let shared = Arc::new(Shared { path, book, policy, specs: Mutex::default() });
+    pub async fn child_supervisor(&self, name: &str, policy: RestartPolicy) -> Result<Self, SupervisorError> {
+        let (path, registry) = (self.shared.child_path(name), self.shared.registry.clone());
+        let shared = Arc::new(SupervisorShared { path, registry, policy, specs: Mutex::default() });
         let handle = Handle::new();
         let args = shared.clone();
-        let make = move || (Supervisor, args.clone());
-        self.add(child::<Supervisor>(name, "supervisor", Restart::Permanent, &handle, make)).await?;
+        let factory = move || (Supervisor, args.clone());
+        self.add(child::<Supervisor>(name, "supervisor", Restart::Permanent, &handle, factory)).await?;
         Ok(Self { handle, shared, parent: Some((Box::new(self.clone()), name.to_owned())) })
     }
 
-    /// Stops all children in reverse order of their start, each from its leaves up, then the supervisor.
-    pub async fn stop_all(&self) -> Result<(), SuperviseError> {
+    /// Recursively stops all children in reverse start order, then the supervisor.
+    pub async fn stop_all(&self) -> Result<(), SupervisorError> {
         if let Some((parent, name)) = &self.parent {
             return parent.remove(name).await;
         }
         if let Some(actor) = self.handle.actor() {
             stop(&actor.get_cell(), Duration::from_secs(60)).await;
         }
-        self.shared.book.remove("root");
+        self.shared.registry.remove("root");
         Ok(())
     }
 
-    /// Resolves when this supervisor's present life has ended. For the root: the node cannot go on.
-    pub async fn ended(&self) {
+    /// Resolves when the current supervisor instance exits. For the root, this means that the node
+    /// has stopped.
+    pub async fn stopped(&self) {
         if let Some(actor) = self.handle.actor() {
-            // Without a timeout there is nothing that can fail.
+            // `wait` can fail only on a timeout.
             actor.get_cell().wait(None).await.ok();
         }
     }
 
-    /// The book that its children are listed in.
+    /// Returns the node's actor registry.
     #[must_use]
-    pub fn book(&self) -> &ActorBook {
-        &self.shared.book
+    pub fn registry(&self) -> &ActorRegistry {
+        &self.shared.registry
     }
 
-    /// Its path; empty for the root.
+    /// Returns the path in the supervision tree, which is empty for the root.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.shared.path
     }
 }
 
-/// Stops an actor, or kills it when it takes longer than `patience`.
-pub(super) async fn stop(cell: &ActorCell, patience: Duration) {
-    if cell.stop_and_wait(None, Some(patience)).await.is_err() {
+/// Stops an actor, killing it after `timeout`.
+pub(super) async fn stop(cell: &ActorCell, timeout: Duration) {
+    if cell.stop_and_wait(None, Some(timeout)).await.is_err() {
         // Killing only fails for an actor that is already gone.
         cell.kill_and_wait(Some(Duration::from_secs(1))).await.ok();
     }

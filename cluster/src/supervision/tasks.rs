@@ -1,7 +1,7 @@
-//! Tasks that an actor owns: they end when its state is dropped, whatever killed it.
+//! Bounded task sets tied to an actor's lifetime.
 //!
-//! [`TaskOwner`] lies in the actor's state; [`Tasks`] are the handles that others may start tasks through.
-//! Never detached: a task is in exactly one set. Bounds: `max` living tasks, beyond which a start is refused.
+//! The actor keeps a [`TaskOwner`] in its state, so any exit aborts the tasks. Other components
+//! spawn into the set through a [`TaskSpawner`].
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -16,12 +16,12 @@ use super::FailureSignal;
 /// The owner of a set of tasks. Dropping it aborts them all and closes the set.
 #[derive(Debug)]
 pub struct TaskOwner {
-    tasks: Tasks,
+    tasks: TaskSpawner,
 }
 
-/// A handle to start tasks in a set that somebody else owns.
+/// Spawns tasks into a set owned by a [`TaskOwner`].
 #[derive(Debug, Clone)]
-pub struct Tasks {
+pub struct TaskSpawner {
     set: Arc<Mutex<Option<JoinSet<()>>>>,
     max: usize,
     signal: FailureSignal,
@@ -31,26 +31,27 @@ impl TaskOwner {
     /// Creates a set of at most `max` running tasks. A panic in any of them fails `actor`.
     #[must_use]
     pub fn new(max: usize, actor: &ActorCell) -> Self {
-        Self::open(&Tasks { signal: FailureSignal::new(actor), ..Tasks::closed(max) })
+        Self::open(&TaskSpawner { signal: FailureSignal::new(actor), ..TaskSpawner::closed(max) })
     }
 
-    /// Creates a set of at most `max` independent tasks. A panic is logged and ends only the task that panicked.
+    /// Creates a set of at most `max` independent tasks. A panic is logged and ends only the task
+    /// that panicked.
     #[must_use]
     pub fn isolated(max: usize) -> Self {
-        Self::open(&Tasks::closed(max))
+        Self::open(&TaskSpawner::closed(max))
     }
 
-    /// A handle to start tasks with.
+    /// Returns a spawner for this set.
     #[must_use]
-    pub fn tasks(&self) -> Tasks {
+    pub fn spawner(&self) -> TaskSpawner {
         self.tasks.clone()
     }
 
-    /// Opens the set behind `tasks`. What an earlier owner left there is aborted.
+    /// Opens the set behind `tasks`, aborting any tasks of a previous owner.
     #[must_use]
-    pub fn open(tasks: &Tasks) -> Self {
-        let earlier = tasks.lock().replace(JoinSet::new());
-        drop(earlier);
+    pub fn open(tasks: &TaskSpawner) -> Self {
+        let previous = tasks.lock().replace(JoinSet::new());
+        drop(previous);
         Self { tasks: tasks.clone() }
     }
 }
@@ -63,8 +64,9 @@ impl Drop for TaskOwner {
     }
 }
 
-impl Tasks {
-    /// Creates an [isolated](TaskOwner::isolated) set that rejects tasks until [`TaskOwner::open`] is called.
+impl TaskSpawner {
+    /// Creates an [isolated](TaskOwner::isolated) set that rejects tasks until [`TaskOwner::open`]
+    /// is called.
     #[must_use]
     pub fn closed(max: usize) -> Self {
         Self { set: Arc::new(Mutex::new(None)), max, signal: FailureSignal::detached() }
@@ -76,7 +78,7 @@ impl Tasks {
         self.signal.clone()
     }
 
-    /// Starts a task; false (and the future is dropped) when the owner is gone or the set is full.
+    /// Spawns a task. Drops it and returns `false` if the set is full or closed.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         let mut guard = self.lock();
         let Some(set) = guard.as_mut() else { return false };
@@ -93,13 +95,13 @@ impl Tasks {
         self.lock().as_mut().map_or(0, reap)
     }
 
-    /// Whether a start would be refused now.
+    /// Returns whether a spawn would be rejected.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.lock().as_mut().is_none_or(|set| reap(set) >= self.max)
     }
 
-    /// Whether there is none.
+    /// Returns whether no tasks are running.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

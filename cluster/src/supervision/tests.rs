@@ -1,4 +1,4 @@
-//! The supervisor against real actors: restart, escalation, ordered stop, and resources that come back.
+//! Tests restarts, escalation, shutdown order and resource cleanup with real actors.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -14,14 +14,14 @@ use ractor::RpcReplyPort;
 
 use super::*;
 
-/// A resource: counted while held, and it notes the order of release.
-struct Held {
+/// Records its release in a `ResourceTracker` when dropped.
+struct ResourceGuard {
     name: &'static str,
     count: Arc<AtomicUsize>,
     released: Arc<Mutex<Vec<&'static str>>>,
 }
 
-impl Drop for Held {
+impl Drop for ResourceGuard {
     fn drop(&mut self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
         self.released.lock().unwrap().push(self.name);
@@ -29,25 +29,25 @@ impl Drop for Held {
 }
 
 #[derive(Clone, Default)]
-struct Ledger {
+struct ResourceTracker {
     count: Arc<AtomicUsize>,
     released: Arc<Mutex<Vec<&'static str>>>,
 }
 
-impl Ledger {
-    fn hold(&self, name: &'static str) -> Held {
+impl ResourceTracker {
+    fn acquire(&self, name: &'static str) -> ResourceGuard {
         self.count.fetch_add(1, Ordering::SeqCst);
-        Held { name, count: self.count.clone(), released: self.released.clone() }
+        ResourceGuard { name, count: self.count.clone(), released: self.released.clone() }
     }
 
-    fn held(&self) -> usize {
+    fn live_count(&self) -> usize {
         self.count.load(Ordering::SeqCst)
     }
 }
 
-struct Holder;
+struct TestActor;
 
-enum HolderMsg {
+enum TestMsg {
     Ping(RpcReplyPort<u32>),
     Panic,
     Fail,
@@ -55,231 +55,231 @@ enum HolderMsg {
     Cell(RpcReplyPort<ractor::ActorCell>),
 }
 
-impl ractor::Message for HolderMsg {}
+impl ractor::Message for TestMsg {}
 
-impl Actor for Holder {
-    type Msg = HolderMsg;
-    type State = Held;
-    type Arguments = (&'static str, Ledger);
+impl Actor for TestActor {
+    type Msg = TestMsg;
+    type State = ResourceGuard;
+    type Arguments = (&'static str, ResourceTracker);
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<HolderMsg>,
-        (name, ledger): (&'static str, Ledger),
-    ) -> Result<Held, ActorProcessingErr> {
-        Ok(ledger.hold(name))
+        _myself: ActorRef<TestMsg>,
+        (name, tracker): (&'static str, ResourceTracker),
+    ) -> Result<ResourceGuard, ActorProcessingErr> {
+        Ok(tracker.acquire(name))
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<HolderMsg>,
-        message: HolderMsg,
-        _state: &mut Held,
+        myself: ActorRef<TestMsg>,
+        message: TestMsg,
+        _state: &mut ResourceGuard,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            HolderMsg::Ping(reply) => reply.send(7).map_err(|_| "nobody asked".into()),
-            HolderMsg::Cell(reply) => reply.send(myself.get_cell()).map_err(|_| "caller dropped".into()),
-            HolderMsg::Panic => panic!("asked to"),
-            HolderMsg::Fail => Err("asked to".into()),
-            HolderMsg::Hang => std::future::pending().await,
+            TestMsg::Ping(reply) => reply.send(7).map_err(|_| "caller dropped".into()),
+            TestMsg::Cell(reply) => reply.send(myself.get_cell()).map_err(|_| "caller dropped".into()),
+            TestMsg::Panic => panic!("injected"),
+            TestMsg::Fail => Err("injected".into()),
+            TestMsg::Hang => std::future::pending().await,
         }
     }
 }
 
-fn quick() -> Policy {
-    Policy { backoff_min: Duration::from_millis(1), stop_max: Duration::from_millis(500), ..Policy::default() }
+fn fast_policy() -> RestartPolicy {
+    RestartPolicy { min_backoff: Duration::from_millis(1), stop_timeout: Duration::from_millis(500), ..RestartPolicy::default() }
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < Duration::from_secs(20), "not within 20 s: {what}");
+    while !condition() {
+        assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-async fn ping(handle: &Handle<HolderMsg>) -> Option<u32> {
-    handle.call(HolderMsg::Ping, Duration::from_secs(5)).await.ok()
+async fn ping(handle: &Handle<TestMsg>) -> Option<u32> {
+    handle.call(TestMsg::Ping, Duration::from_secs(5)).await.ok()
 }
 
-async fn holder(at: &SupervisorHandle, name: &'static str, ledger: &Ledger, restart: Restart) -> Handle<HolderMsg> {
-    let (handle, ledger) = (Handle::new(), ledger.clone());
-    at.add(child(name, "holder", restart, &handle, move || (Holder, (name, ledger.clone())))).await.unwrap();
+async fn spawn_test_actor(supervisor: &SupervisorHandle, name: &'static str, tracker: &ResourceTracker, restart: Restart) -> Handle<TestMsg> {
+    let (handle, tracker) = (Handle::new(), tracker.clone());
+    supervisor.add(child(name, "test", restart, &handle, move || (TestActor, (name, tracker.clone())))).await.unwrap();
     handle
 }
 
 #[tokio::test]
-async fn act_01_resources_come_back_under_panic_error_kill_stop_and_drain() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    type Way = (&'static str, fn(&Handle<HolderMsg>));
-    let ways: [Way; 6] = [
-        ("panic", |h| h.cast(HolderMsg::Panic).unwrap()),
-        ("error", |h| h.cast(HolderMsg::Fail).unwrap()),
-        ("kill", |h| h.actor().unwrap().kill()),
-        ("kill while busy", |h| {
-            h.cast(HolderMsg::Hang).unwrap();
-            h.actor().unwrap().kill();
+async fn resources_are_released_on_every_exit_path() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    type ExitCase = (&'static str, fn(&Handle<TestMsg>));
+    let cases: [ExitCase; 6] = [
+        ("panic", |handle| handle.cast(TestMsg::Panic).unwrap()),
+        ("error", |handle| handle.cast(TestMsg::Fail).unwrap()),
+        ("kill", |handle| handle.actor().unwrap().kill()),
+        ("kill while busy", |handle| {
+            handle.cast(TestMsg::Hang).unwrap();
+            handle.actor().unwrap().kill();
         }),
-        ("stop", |h| h.actor().unwrap().stop(None)),
-        ("drain", |h| h.actor().unwrap().drain().unwrap()),
+        ("stop", |handle| handle.actor().unwrap().stop(None)),
+        ("drain", |handle| handle.actor().unwrap().drain().unwrap()),
     ];
-    for (way, end) in ways {
-        let ledger = Ledger::default();
-        let handle = holder(&root, "temporary", &ledger, Restart::Temporary).await;
-        assert_eq!(ledger.held(), 1, "{way}");
-        end(&handle);
-        until(way, || ledger.held() == 0).await;
-        until("it is listed no more", || !handle.is_running() && handle.stats().state() == ActorState::Stopped).await;
-        assert!(ping(&handle).await.is_none(), "{way}");
+    for (case, terminate) in cases {
+        let tracker = ResourceTracker::default();
+        let handle = spawn_test_actor(&root, "temporary", &tracker, Restart::Temporary).await;
+        assert_eq!(tracker.live_count(), 1, "{case}");
+        terminate(&handle);
+        wait_until(case, || tracker.live_count() == 0).await;
+        wait_until("actor unregistered", || !handle.is_running() && handle.stats().state() == ActorState::Stopped).await;
+        assert!(ping(&handle).await.is_none(), "{case}");
     }
-    // Under a parent that dies, whatever the way.
+    // Resources are also released when the parent panics or stops.
     for kill in [true, false] {
-        let ledger = Ledger::default();
-        let parent = root.child_supervisor("parent", quick()).await.unwrap();
-        holder(&parent, "leaf", &ledger, Restart::Temporary).await;
+        let tracker = ResourceTracker::default();
+        let parent = root.child_supervisor("parent", fast_policy()).await.unwrap();
+        spawn_test_actor(&parent, "leaf", &tracker, Restart::Temporary).await;
         if kill {
-            let panicked = root.book().inject_panic("parent").await;
+            let panicked = root.registry().inject_panic("parent").await;
             assert!(panicked);
         }
         parent.stop_all().await.ok();
-        until("a leaf goes with its parent", || ledger.held() == 0).await;
+        wait_until("child stopped with its parent", || tracker.live_count() == 0).await;
     }
     root.stop_all().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_permanent_child_is_restarted_and_its_handle_goes_on() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    let ledger = Ledger::default();
-    let handle = holder(&root, "a", &ledger, Restart::Permanent).await;
+async fn permanent_child_restarts_and_handle_stays_valid() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let tracker = ResourceTracker::default();
+    let handle = spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
     for restarts in 1..=3u64 {
         match restarts {
-            1 => handle.cast(HolderMsg::Panic).unwrap(),
+            1 => handle.cast(TestMsg::Panic).unwrap(),
             2 => handle.actor().unwrap().kill(),
-            _ => assert!(root.book().inject_panic("a").await),
+            _ => assert!(root.registry().inject_panic("a").await),
         }
-        until("restarted", || handle.stats().restarts() == restarts && handle.is_running()).await;
+        wait_until("restarted", || handle.stats().restarts() == restarts && handle.is_running()).await;
         assert_eq!(ping(&handle).await, Some(7));
-        assert_eq!(ledger.held(), 1);
+        assert_eq!(tracker.live_count(), 1);
         assert_eq!(handle.stats().mailbox_depth(), 0);
     }
-    let rows = root.book().snapshot();
+    let rows = root.registry().snapshot();
     assert_eq!(rows.iter().map(|row| row.path.as_str()).collect::<Vec<_>>(), ["a", "root"]);
     assert_eq!((rows[0].restarts, rows[0].state), (3, ActorState::Running));
     root.stop_all().await.unwrap();
-    assert!(root.book().snapshot().is_empty());
+    assert!(root.registry().snapshot().is_empty());
 }
 
 #[tokio::test]
-async fn a_transient_child_that_stops_by_itself_stays_away() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    let ledger = Ledger::default();
-    let handle = holder(&root, "t", &ledger, Restart::Transient).await;
-    handle.cast(HolderMsg::Fail).unwrap();
-    until("restarted after a failure", || handle.stats().restarts() == 1 && handle.is_running()).await;
+async fn transient_child_is_not_restarted_after_normal_stop() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let tracker = ResourceTracker::default();
+    let handle = spawn_test_actor(&root, "t", &tracker, Restart::Transient).await;
+    handle.cast(TestMsg::Fail).unwrap();
+    wait_until("restarted after a failure", || handle.stats().restarts() == 1 && handle.is_running()).await;
     handle.actor().unwrap().stop(None);
-    until("gone after a stop", || root.book().snapshot().len() == 1).await;
-    assert_eq!(root.remove("t").await, Err(SuperviseError::Unknown("t".into())));
+    wait_until("unregistered after a stop", || root.registry().snapshot().len() == 1).await;
+    assert_eq!(root.remove("t").await, Err(SupervisorError::Unknown("t".into())));
     root.stop_all().await.unwrap();
 }
 
 #[tokio::test]
-async fn too_many_failures_climb_and_the_subtree_comes_back() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    let branch = root.child_supervisor("branch", Policy { failures_max: 2, ..quick() }).await.unwrap();
-    let ledger = Ledger::default();
+async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let branch = root.child_supervisor("branch", RestartPolicy { max_failures: 2, ..fast_policy() }).await.unwrap();
+    let tracker = ResourceTracker::default();
     let (bad, good) = (
-        holder(&branch, "bad", &ledger, Restart::Permanent).await,
-        holder(&branch, "good", &ledger, Restart::Permanent).await,
+        spawn_test_actor(&branch, "bad", &tracker, Restart::Permanent).await,
+        spawn_test_actor(&branch, "good", &tracker, Restart::Permanent).await,
     );
     for restarts in 0..3 {
-        until("up", || bad.is_running() && bad.stats().restarts() == restarts).await;
-        bad.cast(HolderMsg::Panic).unwrap();
+        wait_until("up", || bad.is_running() && bad.stats().restarts() == restarts).await;
+        bad.cast(TestMsg::Panic).unwrap();
     }
-    until("the branch was restarted", || good.stats().restarts() == 1 && good.is_running() && bad.is_running()).await;
+    wait_until("the branch was restarted", || good.stats().restarts() == 1 && good.is_running() && bad.is_running()).await;
     assert_eq!(ping(&good).await, Some(7));
-    let branch_row = root.book().snapshot().into_iter().find(|row| row.path == "branch").unwrap();
+    let branch_row = root.registry().snapshot().into_iter().find(|row| row.path == "branch").unwrap();
     assert_eq!(branch_row.restarts, 1);
     root.stop_all().await.unwrap();
-    until("all is given back", || ledger.held() == 0).await;
+    wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
 #[tokio::test]
-async fn the_root_ends_when_its_limit_is_passed() {
-    let root = SupervisorHandle::root(ActorBook::default(), Policy { failures_max: 0, ..quick() }).await.unwrap();
-    let ledger = Ledger::default();
-    let handle = holder(&root, "a", &ledger, Restart::Permanent).await;
-    handle.cast(HolderMsg::Panic).unwrap();
-    tokio::time::timeout(Duration::from_secs(20), root.ended()).await.unwrap();
-    until("given back", || ledger.held() == 0).await;
+async fn root_stops_when_restart_limit_is_exceeded() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), RestartPolicy { max_failures: 0, ..fast_policy() }).await.unwrap();
+    let tracker = ResourceTracker::default();
+    let handle = spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
+    handle.cast(TestMsg::Panic).unwrap();
+    tokio::time::timeout(Duration::from_secs(20), root.stopped()).await.unwrap();
+    wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
 #[tokio::test]
-async fn act_01_the_tree_stops_from_leaf_to_root_and_a_hung_child_is_killed() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    let ledger = Ledger::default();
-    holder(&root, "first", &ledger, Restart::Permanent).await;
-    let branch = root.child_supervisor("branch", quick()).await.unwrap();
-    holder(&branch, "leaf-1", &ledger, Restart::Permanent).await;
-    holder(&branch, "leaf-2", &ledger, Restart::Permanent).await;
-    holder(&root, "last", &ledger, Restart::Permanent).await;
+async fn tree_stops_in_reverse_order_and_kills_hung_child() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let tracker = ResourceTracker::default();
+    spawn_test_actor(&root, "first", &tracker, Restart::Permanent).await;
+    let branch = root.child_supervisor("branch", fast_policy()).await.unwrap();
+    spawn_test_actor(&branch, "leaf-1", &tracker, Restart::Permanent).await;
+    spawn_test_actor(&branch, "leaf-2", &tracker, Restart::Permanent).await;
+    spawn_test_actor(&root, "last", &tracker, Restart::Permanent).await;
     root.stop_all().await.unwrap();
-    assert_eq!(*ledger.released.lock().unwrap(), ["last", "leaf-2", "leaf-1", "first"]);
+    assert_eq!(*tracker.released.lock().unwrap(), ["last", "leaf-2", "leaf-1", "first"]);
 
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    let hung = holder(&root, "hung", &ledger, Restart::Permanent).await;
-    hung.cast(HolderMsg::Hang).unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let hung = spawn_test_actor(&root, "hung", &tracker, Restart::Permanent).await;
+    hung.cast(TestMsg::Hang).unwrap();
     tokio::time::timeout(Duration::from_secs(20), root.stop_all()).await.unwrap().unwrap();
-    until("given back", || ledger.held() == 0).await;
+    wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
 #[tokio::test]
-async fn names_are_unique_and_a_failed_first_start_is_not_kept() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    let ledger = Ledger::default();
-    holder(&root, "a", &ledger, Restart::Permanent).await;
-    let second = Handle::<HolderMsg>::new();
-    let (for_child, make_ledger) = (second.clone(), ledger.clone());
-    let spec = child("a", "holder", Restart::Permanent, &for_child, move || (Holder, ("a", make_ledger.clone())));
-    assert_eq!(root.add(spec).await, Err(SuperviseError::Duplicate("a".into())));
+async fn add_rejects_duplicate_name_and_failed_start() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let tracker = ResourceTracker::default();
+    spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
+    let second = Handle::<TestMsg>::new();
+    let (child_handle, child_tracker) = (second.clone(), tracker.clone());
+    let spec = child("a", "test", Restart::Permanent, &child_handle, move || (TestActor, ("a", child_tracker.clone())));
+    assert_eq!(root.add(spec).await, Err(SupervisorError::Duplicate("a".into())));
 
-    let refused = Handle::<RefuserMsg>::new();
-    let spec = child("no", "refuser", Restart::Permanent, &refused, || (Refuser, ()));
+    let failing = Handle::<FailingMsg>::new();
+    let spec = child("no", "failing", Restart::Permanent, &failing, || (FailingActor, ()));
     let error = root.add(spec).await.unwrap_err().to_string();
     assert!(error.contains("no such port"), "{error}");
-    assert_eq!(root.book().snapshot().len(), 2);
+    assert_eq!(root.registry().snapshot().len(), 2);
     assert_eq!(root.remove("a").await, Ok(()));
-    assert_eq!(ledger.held(), 0);
+    assert_eq!(tracker.live_count(), 0);
     root.stop_all().await.unwrap();
 }
 
-struct Refuser;
-struct RefuserMsg;
-impl ractor::Message for RefuserMsg {}
+struct FailingActor;
+struct FailingMsg;
+impl ractor::Message for FailingMsg {}
 
-impl Actor for Refuser {
-    type Msg = RefuserMsg;
+impl Actor for FailingActor {
+    type Msg = FailingMsg;
     type State = ();
     type Arguments = ();
 
-    async fn pre_start(&self, _myself: ActorRef<RefuserMsg>, (): ()) -> Result<(), ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<FailingMsg>, (): ()) -> Result<(), ActorProcessingErr> {
         Err("no such port".into())
     }
 }
 
 #[tokio::test]
-async fn act_03_every_message_that_was_taken_before_a_drain_is_handled() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
-    let counted = Arc::new(AtomicUsize::new(0));
-    let (handle, for_child) = (Handle::<CountMsg>::new(), counted.clone());
-    let spec = child("count", "counter", Restart::Temporary, &handle, move || (Counter, for_child.clone()));
+async fn drain_processes_all_enqueued_messages() {
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
+    let handled = Arc::new(AtomicUsize::new(0));
+    let (handle, child_count) = (Handle::<CountMsg>::new(), handled.clone());
+    let spec = child("count", "counter", Restart::Temporary, &handle, move || (Counter, child_count.clone()));
     root.add(spec).await.unwrap();
     let sender = handle.clone();
     let sending = tokio::task::spawn_blocking(move || (0..100_000).filter(|_| sender.cast(CountMsg).is_ok()).count());
-    until("some were sent", || counted.load(Ordering::Relaxed) > 100).await;
+    wait_until("some were sent", || handled.load(Ordering::Relaxed) > 100).await;
     let actor = handle.actor().unwrap();
     actor.drain_and_wait(Some(Duration::from_secs(20))).await.unwrap();
-    assert_eq!(sending.await.unwrap(), counted.load(Ordering::Relaxed));
+    assert_eq!(sending.await.unwrap(), handled.load(Ordering::Relaxed));
     root.stop_all().await.unwrap();
 }
 
@@ -312,44 +312,44 @@ impl Actor for Counter {
 }
 
 #[tokio::test]
-async fn tasks_end_with_their_owner_and_are_bounded() {
-    let tasks = Tasks::closed(2);
+async fn task_set_is_bounded_and_aborts_on_owner_drop() {
+    let tasks = TaskSpawner::closed(2);
     assert!(!tasks.spawn(async {}));
     let owner = TaskOwner::open(&tasks);
-    let ledger = Ledger::default();
+    let tracker = ResourceTracker::default();
     for _ in 0..2 {
-        let held = ledger.hold("task");
+        let guard = tracker.acquire("task");
         assert!(tasks.spawn(async move {
             std::future::pending::<()>().await;
-            drop(held);
+            drop(guard);
         }));
     }
     assert!(!tasks.spawn(async {}), "full");
     drop(owner);
-    until("aborted", || ledger.held() == 0).await;
+    wait_until("aborted", || tracker.live_count() == 0).await;
     assert!(!tasks.spawn(async {}), "closed");
 }
 
 /// Starts a supervised actor and returns its handle and its current instance.
-async fn supervised(root: &SupervisorHandle) -> (Handle<HolderMsg>, ractor::ActorCell) {
-    let handle = holder(root, "owner", &Ledger::default(), Restart::Transient).await;
-    let cell = handle.call(HolderMsg::Cell, Duration::from_secs(20)).await.unwrap();
+async fn supervised(root: &SupervisorHandle) -> (Handle<TestMsg>, ractor::ActorCell) {
+    let handle = spawn_test_actor(root, "owner", &ResourceTracker::default(), Restart::Transient).await;
+    let cell = handle.call(TestMsg::Cell, Duration::from_secs(20)).await.unwrap();
     (handle, cell)
 }
 
 #[tokio::test]
 async fn task_panic_restarts_the_owner_even_during_a_handler() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
     let (handle, cell) = supervised(&root).await;
-    handle.cast(HolderMsg::Hang).unwrap();
+    handle.cast(TestMsg::Hang).unwrap();
     let owner = TaskOwner::new(1, &cell);
-    assert!(owner.tasks().spawn(async { panic!("injected") }));
-    until("the owner restarts", || handle.stats().restarts() == 1).await;
+    assert!(owner.spawner().spawn(async { panic!("injected") }));
+    wait_until("the owner restarts", || handle.stats().restarts() == 1).await;
 }
 
 #[tokio::test]
 async fn poisoned_state_lock_restarts_the_owner_and_denies_access() {
-    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
+    let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
     let (handle, cell) = supervised(&root).await;
     let state = StateLock::new(0, FailureSignal::new(&cell));
     let poison = std::panic::AssertUnwindSafe(|| {
@@ -358,23 +358,23 @@ async fn poisoned_state_lock_restarts_the_owner_and_denies_access() {
     });
     std::panic::catch_unwind(poison).unwrap_err();
     assert!(state.lock().is_none());
-    until("the owner restarts", || handle.stats().restarts() == 1).await;
+    wait_until("the owner restarts", || handle.stats().restarts() == 1).await;
 }
 
 #[tokio::test]
 async fn isolated_task_panic_leaves_other_tasks_running() {
     let owner = TaskOwner::isolated(2);
-    let tasks = owner.tasks();
+    let tasks = owner.spawner();
     assert!(tasks.spawn(std::future::pending()));
     assert!(tasks.spawn(async { panic!("injected") }));
-    until("one task remains", || tasks.len() == 1).await;
+    wait_until("one task remains", || tasks.len() == 1).await;
 }
 
 #[tokio::test]
 async fn full_task_set_recovers_without_another_spawn() {
     let owner = TaskOwner::isolated(1);
-    let tasks = owner.tasks();
+    let tasks = owner.spawner();
     assert!(tasks.spawn(async {}));
     assert!(tasks.is_full());
-    until("the finished task is reaped", || !tasks.is_full()).await;
+    wait_until("the finished task is reaped", || !tasks.is_full()).await;
 }

@@ -1,7 +1,7 @@
-//! What crosses every hop with a request.
+//! Request context propagated across every hop.
 //!
-//! Written by whoever opens a stream, read by whoever answers it. Pure. On the wire a field with its usual value is
-//! left out, and one that is missing has it: both sides may gain fields.
+//! Default values are omitted on the wire and unknown fields are ignored, so fields can be added
+//! compatibly.
 
 use std::time::Duration;
 
@@ -10,42 +10,43 @@ use serde::Serialize;
 use starling_ids::AttemptId;
 use starling_ids::RequestId;
 
-use crate::limits::STREAM_INACTIVITY;
+use crate::limits::STREAM_INACTIVITY_TIMEOUT;
 use starling_ids::baggage::Baggage;
 
-/// Carried by every stream, from the gateway to the last actor that works for the request.
+/// Request metadata carried by every stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Context {
-    /// The client request this stream works for.
+    /// ID of the originating client request.
     pub request: RequestId,
-    /// Which try at it: those made before, at this hop and at those above.
-    #[serde(default, skip_serializing_if = "usual")]
+    /// Number of earlier attempts, at this hop and upstream.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub attempt: AttemptId,
     /// W3C `traceparent`, when the client sent one.
-    #[serde(default, skip_serializing_if = "usual")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub trace_parent: Option<String>,
-    /// Time left until the request must have ended, as of sending. Clocks of two nodes are never compared.
+    /// Time remaining at the moment of sending. A relative deadline is immune to clock skew.
     pub time_left: Duration,
-    /// Whose request, for fairness and budgets.
-    #[serde(default, skip_serializing_if = "usual")]
+    /// Tenant for fair queuing and rate limits.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub tenant: String,
-    /// Lower runs first.
-    #[serde(default, skip_serializing_if = "usual")]
+    /// Scheduling priority. Lower values run first.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub priority: i32,
-    /// What the client and those above want those below to know.
-    #[serde(default, skip_serializing_if = "usual")]
+    /// Key-value pairs propagated downstream.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub baggage: Baggage,
-    /// A long-lived internal stream: no deadline, no inactivity limit, counted apart from requests.
-    #[serde(default, skip_serializing_if = "usual")]
+    /// Marks a long-lived internal stream with no deadline or inactivity timeout. Metrics count
+    /// these separately.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub subscription: bool,
 }
 
-fn usual<T: Default + PartialEq>(value: &T) -> bool {
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 impl Context {
-    /// A context for a request that must end within `time_left`.
+    /// Creates a context for a request that must finish within `time_left`.
     #[must_use]
     pub fn new(request: RequestId, time_left: Duration) -> Self {
         Self {
@@ -60,27 +61,27 @@ impl Context {
         }
     }
 
-    /// A context for a long-lived internal stream, that may be silent and ends with one of its sides.
+    /// Creates a context for a long-lived internal stream without timeouts.
     #[must_use]
     pub fn subscription(request: RequestId) -> Self {
         Self { subscription: true, ..Self::new(request, Duration::MAX) }
     }
 
-    /// The context of a request made on behalf of this one, `passed` after it arrived: the same in everything, with
-    /// less time left. It is a request, also below a subscription.
+    /// Derives the context for a downstream request, subtracting `elapsed` from the remaining time.
+    /// The result is never a subscription.
     #[must_use]
-    pub fn child(&self, passed: Duration) -> Self {
-        Self { time_left: self.time_left.saturating_sub(passed), subscription: false, ..self.clone() }
+    pub fn child(&self, elapsed: Duration) -> Self {
+        Self { time_left: self.time_left.saturating_sub(elapsed), subscription: false, ..self.clone() }
     }
 
-    /// When the time is over by this node's clock; `None` for subscriptions.
+    /// Returns the local time `time_left` from now, or `None` for a subscription.
     pub fn deadline(&self) -> Option<tokio::time::Instant> {
         if self.subscription { None } else { tokio::time::Instant::now().checked_add(self.time_left) }
     }
 
-    /// How long an opener waits for accept or reject.
-    pub fn answer_within(&self) -> Duration {
-        self.time_left.min(STREAM_INACTIVITY)
+    /// Returns how long to wait for the stream to be accepted or rejected.
+    pub fn open_timeout(&self) -> Duration {
+        self.time_left.min(STREAM_INACTIVITY_TIMEOUT)
     }
 }
 
@@ -88,7 +89,7 @@ impl Context {
 mod tests {
     use super::*;
 
-    fn full() -> Context {
+    fn full_context() -> Context {
         let mut context = Context::new(RequestId(7), Duration::from_secs(9));
         context.attempt = AttemptId(2);
         context.trace_parent = Some("00-ab-cd-01".to_owned());
@@ -99,16 +100,16 @@ mod tests {
     }
 
     #[test]
-    fn a_child_has_less_time_and_nothing_else_changed() {
-        let child = full().child(Duration::from_secs(4));
-        assert_eq!(child, Context { time_left: Duration::from_secs(5), ..full() });
-        assert_eq!(full().child(Duration::from_secs(99)).time_left, Duration::ZERO);
+    fn child_context_subtracts_elapsed_time() {
+        let child = full_context().child(Duration::from_secs(4));
+        assert_eq!(child, Context { time_left: Duration::from_secs(5), ..full_context() });
+        assert_eq!(full_context().child(Duration::from_secs(99)).time_left, Duration::ZERO);
         assert!(!Context::subscription(RequestId(1)).child(Duration::ZERO).subscription);
     }
 
     #[test]
-    fn usual_values_take_no_bytes_and_unknown_fields_are_passed_over() {
-        for context in [full(), Context::new(RequestId(1), Duration::from_secs(1)), Context::subscription(RequestId(2))]
+    fn encoding_omits_defaults_and_ignores_unknown_fields() {
+        for context in [full_context(), Context::new(RequestId(1), Duration::from_secs(1)), Context::subscription(RequestId(2))]
         {
             let bytes = rmp_serde::to_vec_named(&context).unwrap();
             assert_eq!(rmp_serde::from_slice::<Context>(&bytes).unwrap(), context);
@@ -117,13 +118,13 @@ mod tests {
         assert!(plain.len() <= 60, "{} bytes", plain.len());
 
         #[derive(Serialize)]
-        struct Later {
+        struct NewerContext {
             request: RequestId,
             time_left: Duration,
-            shoe_size: u8,
+            unknown_field: u8,
         }
-        let later = Later { request: RequestId(1), time_left: Duration::from_secs(1), shoe_size: 42 };
-        let read: Context = rmp_serde::from_slice(&rmp_serde::to_vec_named(&later).unwrap()).unwrap();
-        assert_eq!(read, Context::new(RequestId(1), Duration::from_secs(1)));
+        let newer = NewerContext { request: RequestId(1), time_left: Duration::from_secs(1), unknown_field: 42 };
+        let decoded: Context = rmp_serde::from_slice(&rmp_serde::to_vec_named(&newer).unwrap()).unwrap();
+        assert_eq!(decoded, Context::new(RequestId(1), Duration::from_secs(1)));
     }
 }

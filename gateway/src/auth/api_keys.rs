@@ -9,7 +9,8 @@ use serde::Deserialize;
 use crate::ApiKey;
 use crate::ConfigError;
 
-/// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables authentication.
+/// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables
+/// authentication.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(from = "Vec<ApiKey>")]
 pub struct ApiKeys(Arc<ArcSwap<Vec<ApiKey>>>);
@@ -51,14 +52,14 @@ impl Eq for ApiKeys {}
 
 /// Checks every key. Errors identify a key by its position, never by its value.
 pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
-    let mut budgets = HashMap::new();
+    let mut rate_limits = HashMap::new();
     for (index, ApiKey { key, caller }) in keys.iter().enumerate() {
         let violated = if !(8..=512).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-            Some("each key has 8 to 512 visible ASCII characters")
-        } else if *budgets.entry(&caller.tenant).or_insert(caller.budget) != caller.budget {
-            Some("all keys of a tenant have the same budget")
+            Some("each key must have 8 to 512 visible ASCII characters")
+        } else if *rate_limits.entry(&caller.tenant).or_insert(caller.tokens_per_minute) != caller.tokens_per_minute {
+            Some("all keys of a tenant must have the same budget")
         } else {
-            caller.wrong()
+            caller.violated_constraint()
         };
         if let Some(rule) = violated {
             return Err(invalid(&format!("{rule} (key number {})", index + 1)));

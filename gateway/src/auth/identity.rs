@@ -1,45 +1,41 @@
-//! Who asks, and with what right: the tenant of an API key, its part beside others, how urgent it may be.
-//!
-//! Called by the handlers and by whoever reads the keys. Keys come with the configuration; a request brings its key and may
-//! say how urgent it is. Never: shows a key.
+//! The tenant, scheduling limits and scopes associated with an API key.
 
-use crate::limits::PRIORITY_MIN;
-use crate::limits::PRIORITY_MAX;
+use crate::limits::MIN_PRIORITY;
+use crate::limits::MAX_PRIORITY;
 use hyper::HeaderMap;
 use serde::Deserialize;
 use sha2::Digest;
 use sha2::Sha256;
 
-use crate::error::HttpFault;
-use crate::openai::validate::ValidateError;
+use crate::error::HttpError;
+use crate::openai::validate::ValidationError;
 
-/// The header that says how urgent a request is; the field `priority` of the body goes before it.
-pub(crate) const PRIORITY: &str = "x-starling-priority";
+/// The body's `priority` field takes precedence over this header.
+pub(crate) const PRIORITY_HEADER: &str = "x-starling-priority";
 
 
 /// The cache group that shares the unsalted prefix cache of keys without a tenant.
 const PUBLIC_CACHE_GROUP: &str = "public";
 
-/// The largest budget, tokens per minute.
-const BUDGET_MAX: u64 = 1_000_000_000_000;
+const MAX_TOKENS_PER_MINUTE: u64 = 1_000_000_000_000;
 
-/// What a key allows beside asking for answers.
+/// A permission beyond inference requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
-    /// To name the worker: `x-starling-worker`.
+    /// Pin a request to a worker with `x-starling-worker`.
     Pin,
-    /// To choose workers by their labels: `x-starling-select`, `x-starling-tolerate`.
+    /// Select workers with `x-starling-select` and `x-starling-tolerate`.
     Select,
-    /// To see the cluster: the page `/ui`.
+    /// Read cluster state through `/ui`.
     View,
 }
 
 impl Scope {
-    /// All of them.
+    /// Every scope.
     pub const ALL: [Self; 3] = [Self::Pin, Self::Select, Self::View];
 
-    /// As it is written.
+    /// Returns the name used in the API keys file.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -50,20 +46,20 @@ impl Scope {
     }
 }
 
-/// What a key stands for.
+/// The identity and permissions of an API key.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Caller {
-    /// Whose requests these are; the empty name is shared by all that have none. At most 64 bytes.
+    /// Tenant name of at most 64 bytes. Keys without a tenant share the empty name.
     pub tenant: String,
-    /// The tenant's part beside other tenants while requests wait, 1 to 1,000.
+    /// Fair queueing weight, 1 to 1,000.
     pub weight: u32,
-    /// The most urgent priority that it may ask for, [`PRIORITY_MIN`] to [`PRIORITY_MAX`].
-    pub priority_min: i32,
-    /// Tokens per minute, prompts and answers, that the tenant may spend in the whole cluster; 0 without a bound. All keys
-    /// of a tenant say the same.
-    pub budget: u64,
-    /// What it allows besides; nothing where no key is asked for.
+    /// The lowest (most urgent) priority value allowed, [`MIN_PRIORITY`] to [`MAX_PRIORITY`].
+    pub min_priority: i32,
+    /// Cluster-wide rate limit on prompt plus output tokens; 0 for unlimited. Must be equal for all
+    /// keys of a tenant.
+    pub tokens_per_minute: u64,
+    /// Extra permissions. Empty when authentication is disabled.
     pub scopes: Vec<Scope>,
     /// Keys of the same group share a prefix cache; `None` keeps the cache private to the tenant.
     pub cache_group: Option<String>,
@@ -71,7 +67,7 @@ pub struct Caller {
 
 impl Default for Caller {
     fn default() -> Self {
-        Self { tenant: String::new(), weight: 1, priority_min: 0, budget: 0, scopes: Vec::new(), cache_group: None }
+        Self { tenant: String::new(), weight: 1, min_priority: 0, tokens_per_minute: 0, scopes: Vec::new(), cache_group: None }
     }
 }
 
@@ -81,13 +77,13 @@ impl Default for Caller {
 pub struct ApiKey {
     /// 8 to 512 visible ASCII characters.
     pub key: String,
-    /// Whose it is.
+    /// The key's identity and permissions.
     #[serde(default)]
     pub caller: Caller,
 }
 
 impl std::fmt::Debug for ApiKey {
-    /// The key itself is never shown.
+    /// Redacts the key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "ApiKey({:?})", self.caller)
     }
@@ -99,40 +95,41 @@ impl From<&str> for ApiKey {
     }
 }
 
-/// Who asks with this one request.
+/// The tenant and scheduling parameters of one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Who {
-    /// As [`Caller::tenant`].
+pub struct RequestIdentity {
+    /// See [`Caller::tenant`].
     pub tenant: String,
-    /// As [`Caller::weight`].
+    /// See [`Caller::weight`].
     pub weight: u32,
-    /// Lower goes first.
+    /// Lower values run first.
     pub priority: i32,
-    /// As [`Caller::budget`].
-    pub budget: u64,
+    /// See [`Caller::tokens_per_minute`].
+    pub tokens_per_minute: u64,
 }
 
 impl Caller {
-    /// Everybody, where no key is asked for.
-    pub(crate) fn anybody() -> Self {
-        Self { priority_min: PRIORITY_MIN, ..Self::default() }
+    /// The caller used when authentication is disabled.
+    pub(crate) fn anonymous() -> Self {
+        Self { min_priority: MIN_PRIORITY, ..Self::default() }
     }
 
-    /// Who asks, when the request's body asks for `priority`, or else its headers do.
-    pub(crate) fn asks(&self, headers: Option<i32>, body: Option<i32>) -> Result<Who, ValidateError> {
-        let priority = body.or(headers).unwrap_or(self.priority_min.max(0));
-        if priority < self.priority_min {
-            let param = if body.is_some() { "priority" } else { PRIORITY };
-            let rule = format!("must be {} or more with this API key, not {priority}", self.priority_min);
-            return Err(ValidateError::value(param, rule));
+    /// Resolves the request's priority (the body overrides the header) and checks that the key
+    /// allows it.
+    pub(crate) fn request_identity(&self, headers: Option<i32>, body: Option<i32>) -> Result<RequestIdentity, ValidationError> {
+        let priority = body.or(headers).unwrap_or(self.min_priority.max(0));
+        if priority < self.min_priority {
+            let param = if body.is_some() { "priority" } else { PRIORITY_HEADER };
+            let rule = format!("must be {} or more with this API key, not {priority}", self.min_priority);
+            return Err(ValidationError::invalid_value(param, rule));
         }
-        Ok(Who { tenant: self.tenant.clone(), weight: self.weight, priority, budget: self.budget })
+        Ok(RequestIdentity { tenant: self.tenant.clone(), weight: self.weight, priority, tokens_per_minute: self.tokens_per_minute })
     }
 
     /// Combines the key's cache namespace with the client's `cache_salt`.
     ///
-    /// The encoding is injective, and SHA-256 keeps client-chosen bytes out of the non-cryptographic block hash, so no
-    /// `cache_salt` reaches another namespace.
+    /// The encoding is injective, and SHA-256 keeps client-chosen bytes out of the
+    /// non-cryptographic block hash, so no `cache_salt` reaches another namespace.
     pub(crate) fn cache_salt(&self, client_salt: Option<&str>) -> Option<String> {
         let namespace = match self.cache_group.as_deref() {
             Some(PUBLIC_CACHE_GROUP) => None,
@@ -153,16 +150,15 @@ impl Caller {
         Some(format!("{truncated:032x}"))
     }
 
-    /// Lets a header pass that needs a scope.
-    pub(crate) fn need(&self, scope: Scope, header: &'static str) -> Result<(), HttpFault> {
+    /// Fails, naming `header`, if the caller lacks `scope`.
+    pub(crate) fn require_scope(&self, scope: Scope, header: &'static str) -> Result<(), HttpError> {
         let scopes = &self.scopes;
-        if scopes.contains(&scope) { Ok(()) } else { Err(HttpFault::Forbidden { header, scope: scope.as_str() }) }
+        if scopes.contains(&scope) { Ok(()) } else { Err(HttpError::Forbidden { header, scope: scope.as_str() }) }
     }
 
-    /// Why it cannot be used.
-    pub(crate) fn wrong(&self) -> Option<&'static str> {
+    pub(crate) fn violated_constraint(&self) -> Option<&'static str> {
         if self.tenant.len() > 64 || !self.tenant.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Some("a tenant's name has at most 64 visible ASCII characters");
+            return Some("a tenant name must have at most 64 visible ASCII characters");
         }
         if let Some(group) = &self.cache_group {
             let well_formed = (1..=64).contains(&group.len()) && group.bytes().all(|byte| byte.is_ascii_graphic());
@@ -171,23 +167,23 @@ impl Caller {
             }
         }
         if !(1..=1_000).contains(&self.weight) {
-            return Some("a weight is 1 to 1000");
+            return Some("weight must be 1 to 1000");
         }
-        if self.budget > BUDGET_MAX || (self.budget > 0 && self.tenant.is_empty()) {
-            return Some("a budget is at most 1000000000000 tokens per minute and belongs to a named tenant");
+        if self.tokens_per_minute > MAX_TOKENS_PER_MINUTE || (self.tokens_per_minute > 0 && self.tenant.is_empty()) {
+            return Some("budget must be at most 1000000000000 tokens per minute and requires a tenant");
         }
-        let urgent = PRIORITY_MIN..=PRIORITY_MAX;
-        (!urgent.contains(&self.priority_min)).then_some("a priority is -100 to 100")
+        let priority_range = MIN_PRIORITY..=MAX_PRIORITY;
+        (!priority_range.contains(&self.min_priority)).then_some("priority must be -100 to 100")
     }
 }
 
-/// The priority that the headers ask for.
-pub(crate) fn header_priority(headers: &HeaderMap) -> Result<Option<i32>, ValidateError> {
-    let Some(value) = headers.get(PRIORITY) else { return Ok(None) };
+/// Parses `x-starling-priority`.
+pub(crate) fn header_priority(headers: &HeaderMap) -> Result<Option<i32>, ValidationError> {
+    let Some(value) = headers.get(PRIORITY_HEADER) else { return Ok(None) };
     let number = value.to_str().ok().and_then(|text| text.trim().parse::<i32>().ok());
-    match number.filter(|number| (PRIORITY_MIN..=PRIORITY_MAX).contains(number)) {
+    match number.filter(|number| (MIN_PRIORITY..=MAX_PRIORITY).contains(number)) {
         Some(number) => Ok(Some(number)),
-        None => Err(ValidateError::value(PRIORITY, format!("must be within {PRIORITY_MIN} to {PRIORITY_MAX}"))),
+        None => Err(ValidationError::invalid_value(PRIORITY_HEADER, format!("must be within {MIN_PRIORITY} to {MAX_PRIORITY}"))),
     }
 }
 
@@ -197,29 +193,29 @@ mod tests {
 
     use super::*;
 
-    fn header(value: &'static str) -> Result<Option<i32>, ValidateError> {
+    fn header(value: &'static str) -> Result<Option<i32>, ValidationError> {
         let mut headers = HeaderMap::new();
-        headers.insert(PRIORITY, HeaderValue::from_static(value));
+        headers.insert(PRIORITY_HEADER, HeaderValue::from_static(value));
         header_priority(&headers)
     }
 
     #[test]
-    fn the_body_goes_before_the_header_and_a_key_sets_how_urgent_it_may_be() {
-        let caller = Caller { priority_min: -5, tenant: "t".into(), weight: 3, budget: 9, ..Caller::default() };
-        assert_eq!(caller.asks(Some(7), Some(-5)).map(|who| who.priority), Ok(-5));
-        assert_eq!(caller.asks(Some(7), None).map(|who| who.priority), Ok(7));
-        assert_eq!(caller.asks(None, None), Ok(Who { tenant: "t".into(), weight: 3, priority: 0, budget: 9 }));
-        assert_eq!(caller.asks(None, Some(-6)).expect_err("too urgent").param(), Some("priority"));
-        assert_eq!(caller.asks(Some(-6), None).expect_err("too urgent").param(), Some(PRIORITY));
-        assert_eq!(Caller { priority_min: 9, ..Caller::default() }.asks(None, None).map(|who| who.priority), Ok(9));
-        assert_eq!(Caller::anybody().asks(None, Some(PRIORITY_MIN)).map(|who| who.priority), Ok(PRIORITY_MIN));
+    fn body_priority_overrides_header_within_key_limit() {
+        let caller = Caller { min_priority: -5, tenant: "t".into(), weight: 3, tokens_per_minute: 9, ..Caller::default() };
+        assert_eq!(caller.request_identity(Some(7), Some(-5)).map(|identity| identity.priority), Ok(-5));
+        assert_eq!(caller.request_identity(Some(7), None).map(|identity| identity.priority), Ok(7));
+        assert_eq!(caller.request_identity(None, None), Ok(RequestIdentity { tenant: "t".into(), weight: 3, priority: 0, tokens_per_minute: 9 }));
+        assert_eq!(caller.request_identity(None, Some(-6)).expect_err("too urgent").param(), Some("priority"));
+        assert_eq!(caller.request_identity(Some(-6), None).expect_err("too urgent").param(), Some(PRIORITY_HEADER));
+        assert_eq!(Caller { min_priority: 9, ..Caller::default() }.request_identity(None, None).map(|identity| identity.priority), Ok(9));
+        assert_eq!(Caller::anonymous().request_identity(None, Some(MIN_PRIORITY)).map(|identity| identity.priority), Ok(MIN_PRIORITY));
     }
 
     #[test]
-    fn a_header_that_is_no_priority_is_named() {
+    fn invalid_priority_header_is_rejected() {
         assert_eq!(header(" -100 "), Ok(Some(-100)));
-        for wrong in ["", "high", "101", "1.5", "-101"] {
-            assert_eq!(header(wrong).expect_err(wrong).param(), Some(PRIORITY));
+        for invalid in ["", "high", "101", "1.5", "-101"] {
+            assert_eq!(header(invalid).expect_err(invalid).param(), Some(PRIORITY_HEADER));
         }
     }
 
@@ -242,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_not_shown() {
+    fn debug_output_redacts_keys() {
         assert!(!format!("{:?}", ApiKey::from("secret-key")).contains("secret"));
     }
 }

@@ -1,12 +1,13 @@
 //! Dispatches the prompts × `n` sequences of one HTTP request without hold-and-wait.
 //!
-//! Every call is read as soon as a worker accepts it. Up to four sequences at a time queue like those of any
-//! other client, which guarantees progress on a single slot. All further calls are *best-effort*: the router accepts
-//! them only while workers keep headroom, so a large batch cannot crowd out other clients. The choices of a prompt go
-//! out together when they fit, otherwise one by one with the same seeds.
+//! Every call is read as soon as a worker accepts it. Up to four sequences at a time queue like
+//! those of any other client, which guarantees progress on a single slot. All further calls are
+//! *best-effort*: the router accepts them only while workers keep headroom, so a large batch cannot
+//! crowd out other clients. The choices of a prompt go out together when they fit, otherwise one by
+//! one with the same seeds.
 //!
-//! Concurrency follows slow start: an accepted call permits [`SLOW_START_GROWTH`] more and a finished call one more. A rejection
-//! stops growth until an exponential backoff expires.
+//! Concurrency follows slow start: an accepted call permits [`SLOW_START_GROWTH`] more and a
+//! finished call one more. A rejection stops growth until an exponential backoff expires.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -30,21 +31,22 @@ use tokio::time::Sleep;
 use tokio::time::sleep;
 
 use crate::Backend;
-use crate::Call;
-use crate::error::Fault;
+use crate::BackendRequest;
+use crate::error::RequestError;
 use super::read_ahead::BufferBudget;
 use super::read_ahead::ReadAhead;
-use crate::postprocess::FrameFault;
+use crate::postprocess::FrameError;
 
 const SLOW_START_GROWTH: usize = 4;
 /// Sequences that one request may have in flight regardless of spare capacity.
-const QUEUED_SEQUENCES_MAX: usize = 4;
+const MAX_QUEUED_SEQUENCES: usize = 4;
 /// Maximum calls per request that are dispatched but not yet accepted by a worker.
-const PENDING_MAX: usize = 16;
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Lets an admitted batch wait about 15 seconds for a restarting worker, as a running sequence does.
-const UNAVAILABLE_RETRIES_MAX: u32 = 20;
+const MAX_PENDING_CALLS: usize = 16;
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Lets an admitted batch wait about 15 seconds for a restarting worker, as a running sequence
+/// does.
+const MAX_UNAVAILABLE_RETRIES: u32 = 20;
 
 /// Progress of one call: acceptance, then its frames.
 pub(crate) enum PartEvent {
@@ -52,54 +54,55 @@ pub(crate) enum PartEvent {
     Frame(GenerateFrame),
 }
 
-pub(crate) type PartStream = BoxStream<'static, Result<PartEvent, Fault>>;
+pub(crate) type PartStream = BoxStream<'static, Result<PartEvent, RequestError>>;
 
 /// Consecutive choices of one prompt.
-struct Sequences {
+struct SequenceRange {
     prompt: usize,
     choices: Range<u32>,
 }
 
 /// One call in flight. Dropping it cancels the call.
-struct Part {
-    sequences: Sequences,
+struct InflightPart {
+    sequences: SequenceRange,
     best_effort: bool,
     events: PartStream,
 }
 
 /// The calls of one HTTP request.
-pub(crate) struct Batch {
+pub(crate) struct BatchDispatcher {
     backend: Arc<dyn Backend>,
     /// One call per prompt, with all its choices.
-    prompts: Vec<Call>,
+    prompts: Vec<BackendRequest>,
     deadline: Option<Instant>,
     /// Set for streamed responses, whose client may stop reading.
     buffer: Option<BufferBudget>,
-    unsent: VecDeque<Sequences>,
-    pending: Vec<Part>,
+    unsent: VecDeque<SequenceRange>,
+    pending: Vec<InflightPart>,
     /// Accepted calls in round-robin order.
-    running: VecDeque<Part>,
-    /// A worker has accepted a call. From then on, overload and rate limits delay the request instead of failing it.
+    running: VecDeque<InflightPart>,
+    /// A worker has accepted a call. From then on, overload and rate limits delay the request
+    /// instead of failing it.
     admitted: bool,
     /// Calls that may be sent now.
     credits: usize,
-    /// [`QUEUED_SEQUENCES_MAX`], or a quarter of the model's sequence slots if that is less.
+    /// [`MAX_QUEUED_SEQUENCES`], or a quarter of the model's sequence slots if that is less.
     queue_limit: usize,
     backoff: Duration,
     unavailable_retries: u32,
     retry: Option<Pin<Box<Sleep>>>,
 }
 
-impl Batch {
+impl BatchDispatcher {
     pub(crate) fn new(
         backend: Arc<dyn Backend>,
-        prompts: Vec<Call>,
+        prompts: Vec<BackendRequest>,
         deadline: Option<Instant>,
         buffer: Option<BufferBudget>,
         capacity: u32,
     ) -> Self {
         let unsent =
-            prompts.iter().enumerate().map(|(prompt, call)| Sequences { prompt, choices: 0..call.spec.choices });
+            prompts.iter().enumerate().map(|(prompt, call)| SequenceRange { prompt, choices: 0..call.spec.choices });
         Self {
             unsent: unsent.collect(),
             backend,
@@ -110,31 +113,31 @@ impl Batch {
             running: VecDeque::new(),
             admitted: false,
             credits: 1,
-            queue_limit: (capacity as usize / 4).clamp(1, QUEUED_SEQUENCES_MAX),
-            backoff: BACKOFF_MIN,
+            queue_limit: (capacity as usize / 4).clamp(1, MAX_QUEUED_SEQUENCES),
+            backoff: MIN_BACKOFF,
             unavailable_retries: 0,
             retry: None,
         }
     }
 
     /// Ready once a worker has accepted the first call.
-    pub(crate) fn poll_admitted(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+    pub(crate) fn poll_admitted(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RequestError>> {
         self.dispatch(cx)?;
         if self.admitted { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     /// The next frame and the index of its prompt, or `None` when every call has been retired.
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, GenerateFrame)>, Fault>> {
+    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, GenerateFrame)>, RequestError>> {
         self.dispatch(cx)?;
         for index in 0..self.running.len() {
-            let Part { sequences, events, .. } = &mut self.running[index];
+            let InflightPart { sequences, events, .. } = &mut self.running[index];
             let Poll::Ready(event) = events.poll_next_unpin(cx) else { continue };
             let Some(PartEvent::Frame(mut frame)) = event.transpose()? else {
                 let message = "the worker's stream ended before the response was complete".to_owned();
                 return Poll::Ready(Err(GenerateError::Internal(message).into()));
             };
             let choice = sequences.choices.clone().nth(frame.choice as usize);
-            frame.choice = choice.ok_or(FrameFault::UnknownChoice(frame.choice))?;
+            frame.choice = choice.ok_or(FrameError::UnknownChoice(frame.choice))?;
             let prompt = sequences.prompt;
             self.running.rotate_left(index + 1);
             return Poll::Ready(Ok(Some((prompt, frame))));
@@ -142,7 +145,8 @@ impl Batch {
         if self.is_idle() && self.unsent.is_empty() { Poll::Ready(Ok(None)) } else { Poll::Pending }
     }
 
-    /// Drops the calls of `prompt` whose choices have all finished. After a stop string, this cancels the sequences.
+    /// Drops the calls of `prompt` whose choices have all finished. After a stop string, this
+    /// cancels the sequences.
     pub(crate) fn retire(&mut self, prompt: usize, is_finished: impl Fn(u32) -> bool) {
         let before = self.running.len();
         self.running
@@ -167,13 +171,13 @@ impl Batch {
     }
 
     /// Sends calls and handles their acceptance or rejection until nothing more is ready.
-    fn dispatch(&mut self, cx: &mut Context<'_>) -> Result<(), Fault> {
+    fn dispatch(&mut self, cx: &mut Context<'_>) -> Result<(), RequestError> {
         loop {
             if self.retry.take_if(|retry| retry.as_mut().poll(cx).is_ready()).is_some() {
                 self.credits += 1;
             }
             while self.credits > 0
-                && self.pending.len() < PENDING_MAX
+                && self.pending.len() < MAX_PENDING_CALLS
                 && let Some(sequences) = self.unsent.pop_front()
             {
                 self.credits -= 1;
@@ -186,19 +190,19 @@ impl Batch {
                 });
             let Some((index, event)) = ready else { return Ok(()) };
             let part = self.pending.remove(index);
-            if let Some(Err(fault)) = event {
-                self.requeue(part, fault)?;
+            if let Some(Err(error)) = event {
+                self.requeue(part, error)?;
             } else {
                 self.running.push_back(part);
                 self.admitted = true;
                 self.credits += SLOW_START_GROWTH;
-                self.backoff = BACKOFF_MIN;
+                self.backoff = MIN_BACKOFF;
                 self.unavailable_retries = 0;
             }
         }
     }
 
-    fn send(&mut self, sequences: Sequences) {
+    fn send(&mut self, sequences: SequenceRange) {
         let Range { start, end } = sequences.choices;
         let best_effort = end - start > 1 || !self.may_queue();
         let mut call = self.prompts[sequences.prompt].clone();
@@ -206,7 +210,7 @@ impl Batch {
         call.part = BatchPart { index, best_effort, prompt_charged: start > 0 };
         call.spec.choices = end - start;
         call.spec.sampling.seed = call.spec.sampling.seed.wrapping_add(start.into());
-        call.deadline = self.deadline.map_or(NO_DEADLINE, |at| at.saturating_duration_since(Instant::now()));
+        call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| deadline.saturating_duration_since(Instant::now()));
         let mut events: PartStream = self
             .backend
             .generate(call)
@@ -217,32 +221,32 @@ impl Batch {
         if let Some(budget) = &self.buffer {
             events = ReadAhead::new(events, budget).boxed();
         }
-        self.pending.push(Part { sequences, best_effort, events });
+        self.pending.push(InflightPart { sequences, best_effort, events });
     }
 
-    /// Puts a rejected call back as single sequences, or returns the fault if it ends the request.
-    fn requeue(&mut self, part: Part, fault: Fault) -> Result<(), Fault> {
-        let retryable = match &fault {
-            Fault::Generate(GenerateError::Overloaded { .. }) => self.admitted || part.best_effort,
-            Fault::Generate(GenerateError::TenantLimit { .. }) => self.admitted,
-            Fault::Generate(GenerateError::Unavailable(_)) => {
+    /// Requeues a rejected call as single sequences, or returns the error if it is not retryable.
+    fn requeue(&mut self, part: InflightPart, error: RequestError) -> Result<(), RequestError> {
+        let retryable = match &error {
+            RequestError::Generate(GenerateError::Overloaded { .. }) => self.admitted || part.best_effort,
+            RequestError::Generate(GenerateError::TenantLimit { .. }) => self.admitted,
+            RequestError::Generate(GenerateError::Unavailable(_)) => {
                 self.unavailable_retries += u32::from(!part.best_effort);
-                part.best_effort || (self.admitted && self.unavailable_retries <= UNAVAILABLE_RETRIES_MAX)
+                part.best_effort || (self.admitted && self.unavailable_retries <= MAX_UNAVAILABLE_RETRIES)
             }
             _ => false,
         };
         if !retryable {
-            return Err(fault);
+            return Err(error);
         }
-        let Sequences { prompt, choices } = part.sequences;
+        let SequenceRange { prompt, choices } = part.sequences;
         for choice in choices.rev() {
-            self.unsent.push_front(Sequences { prompt, choices: choice..choice + 1 });
+            self.unsent.push_front(SequenceRange { prompt, choices: choice..choice + 1 });
         }
         // Retry at once if the next call can join the router queue.
         self.credits = usize::from(part.best_effort && self.may_queue());
         if self.credits == 0 && self.retry.is_none() {
             self.retry = Some(Box::pin(sleep(self.backoff)));
-            self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+            self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         }
         Ok(())
     }

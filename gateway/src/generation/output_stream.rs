@@ -1,7 +1,7 @@
-//! The answers of one HTTP request while they grow. It owns the workers' streams, the deadline and the ticket.
+//! The decoded output of one HTTP request.
 //!
-//! Dropping a [`Run`] drops the streams, which cancels the work: a handler or a body that goes away because
-//! its client left needs no other signal. The ticket tells afterwards that nobody had settled it.
+//! An [`OutputStream`] owns the worker streams, the timeouts and the admission permit. Dropping it
+//! cancels generation, so a client disconnect needs no separate signal.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -11,230 +11,228 @@ use std::task::Poll;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_protocol::decision_trace::Slip;
+use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::BatchPart;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::generate::NO_DEADLINE;
 use tokio::time::Sleep;
 
-use crate::Call;
-use crate::admission::Ticket;
-use super::batch::Batch;
-use crate::auth::identity::Who;
-use crate::state::App;
-use crate::state::Names;
-use crate::error::Fault;
-use crate::http::routing_headers::Manner;
-use crate::metrics::Outcome;
+use crate::BackendRequest;
+use crate::admission::AdmissionPermit;
+use super::batch::BatchDispatcher;
+use crate::auth::identity::RequestIdentity;
+use crate::state::AppState;
+use crate::state::RequestContext;
+use crate::error::RequestError;
+use crate::http::routing_headers::RoutingHeaders;
+use crate::metrics::StatusClass;
 use crate::openai::structured_output;
 use crate::openai::response::buffered_bytes;
 use crate::openai::generate_spec::PromptOrigin;
-use crate::openai::generate_spec::name_field;
+use crate::openai::generate_spec::to_validation_error;
 use super::read_ahead::BufferBudget;
-use crate::postprocess::Answers;
-use crate::postprocess::Piece;
-use crate::postprocess::TextRules;
-use crate::postprocess::Transcript;
+use crate::postprocess::FrameDecoder;
+use crate::postprocess::ChoiceDelta;
+use crate::postprocess::PostprocessConfig;
+use crate::postprocess::AggregatedOutput;
 use crate::postprocess::Usage;
 
-/// One prompt and its answers.
-struct Part {
-    answers: Answers,
+struct PromptState {
+    decoder: FrameDecoder,
     prompt_tokens: u64,
 }
 
-/// The answers of one HTTP request.
-pub(crate) struct Run {
-    parts: Vec<Part>,
-    choices_per_part: u32,
-    batch: Batch,
+/// Yields the deltas of all prompts and choices of a request.
+pub(crate) struct OutputStream {
+    prompts: Vec<PromptState>,
+    choices_per_prompt: u32,
+    batch: BatchDispatcher,
     timeouts: Timeouts,
     origin: PromptOrigin,
-    ticket: Ticket,
-    last_token: Option<Instant>,
-    /// One for each prompt, when the client wants to know how they were routed.
-    slips: Vec<Slip>,
-    /// The field that asked for a guide.
-    guide: Option<&'static str>,
+    permit: AdmissionPermit,
+    last_token_at: Option<Instant>,
+    /// One per prompt if the client requested decision records, otherwise empty.
+    decision_traces: Vec<DecisionTrace>,
+    structured_output_field: Option<&'static str>,
 }
 
-/// What a run is started with.
-pub(crate) struct Start<'a> {
-    pub(crate) app: &'a App,
-    pub(crate) names: &'a Names,
-    pub(crate) who: Who,
-    pub(crate) manner: Manner,
+pub(crate) struct OutputStreamParams<'a> {
+    pub(crate) app: &'a AppState,
+    pub(crate) context: &'a RequestContext,
+    pub(crate) identity: RequestIdentity,
+    pub(crate) routing: RoutingHeaders,
     pub(crate) origin: PromptOrigin,
-    /// The field that asked for a guide.
-    pub(crate) guide: Option<&'static str>,
-    pub(crate) rules: Arc<TextRules>,
+    /// The request field to name in structured output errors.
+    pub(crate) structured_output_field: Option<&'static str>,
+    pub(crate) postprocess: Arc<PostprocessConfig>,
     pub(crate) streaming: bool,
     /// Sequence slots of the model version.
     pub(crate) capacity: u32,
 }
 
-impl Run {
+impl OutputStream {
     /// Starts dispatching. Resolves when a worker has accepted the first call.
-    pub(crate) async fn start(ticket: Ticket, start: Start<'_>, specs: Vec<GenerateSpec>) -> Result<Self, RunFault> {
+    pub(crate) async fn start(permit: AdmissionPermit, start: OutputStreamParams<'_>, specs: Vec<GenerateSpec>) -> Result<Self, FailedRequest> {
         let app = start.app;
-        let choices_per_part = specs.first().map_or(1, |spec| spec.choices);
-        let deadline = app.config.request_max().map(|limit| (ticket.since() + limit).into());
-        let part = |spec: &GenerateSpec| Part {
-            answers: Answers::new(&start.rules, choices_per_part),
+        let choices_per_prompt = specs.first().map_or(1, |spec| spec.choices);
+        let deadline = app.config.request_timeout().map(|limit| (permit.arrived_at() + limit).into());
+        let new_state = |spec: &GenerateSpec| PromptState {
+            decoder: FrameDecoder::new(&start.postprocess, choices_per_prompt),
             prompt_tokens: spec.prompt.len() as u64,
         };
-        let parts = specs.iter().map(part).collect();
-        let slips = specs.iter().filter(|_| start.manner.wishes.receipt).map(|_| Slip::default());
-        let slips: Vec<Slip> = slips.collect();
-        let calls = specs.into_iter().enumerate().map(|(index, spec)| Call {
-            request: start.names.request,
-            spec: GenerateSpec { adapter: start.manner.adapter.clone(), ..spec },
+        let prompts = specs.iter().map(new_state).collect();
+        let decision_traces = specs.iter().filter(|_| start.routing.constraints.explain).map(|_| DecisionTrace::default());
+        let decision_traces: Vec<DecisionTrace> = decision_traces.collect();
+        let calls = specs.into_iter().enumerate().map(|(index, spec)| BackendRequest {
+            request: start.context.request_id,
+            spec: GenerateSpec { adapter: start.routing.adapter.clone(), ..spec },
             part: BatchPart::default(),
             deadline: NO_DEADLINE,
-            trace_parent: start.names.trace_parent.clone(),
-            baggage: start.names.baggage.clone(),
-            who: start.who.clone(),
-            session: start.manner.session.clone(),
-            wishes: start.manner.wishes.clone(),
-            slip: slips.get(index).cloned(),
+            trace_parent: start.context.trace_parent.clone(),
+            baggage: start.context.baggage.clone(),
+            identity: start.identity.clone(),
+            session: start.routing.session.clone(),
+            constraints: start.routing.constraints.clone(),
+            decision_trace: decision_traces.get(index).cloned(),
         });
-        let tenant = ticket.tenant().filter(|_| start.streaming).cloned();
+        let tenant = permit.tenant().filter(|_| start.streaming).cloned();
         let buffer = tenant.map(|tenant| BufferBudget { quota: app.stream_buffer.clone(), tenant });
-        let mut run = Self {
-            parts,
-            choices_per_part,
-            batch: Batch::new(app.backend.clone(), calls.collect(), deadline, buffer, start.capacity),
-            timeouts: Timeouts::new(deadline, Duration::from_millis(app.config.stream_idle_ms_max)),
+        let mut stream = Self {
+            prompts,
+            choices_per_prompt,
+            batch: BatchDispatcher::new(app.backend.clone(), calls.collect(), deadline, buffer, start.capacity),
+            timeouts: Timeouts::new(deadline, Duration::from_millis(app.config.stream_idle_timeout_ms)),
             origin: start.origin,
-            ticket,
-            last_token: None,
-            slips,
-            guide: start.guide,
+            permit,
+            last_token_at: None,
+            decision_traces,
+            structured_output_field: start.structured_output_field,
         };
-        let admitted = poll_fn(|cx| match run.batch.poll_admitted(cx) {
-            Poll::Pending => run.timeouts.poll_expired(cx).map(Err),
+        let admitted = poll_fn(|cx| match stream.batch.poll_admitted(cx) {
+            Poll::Pending => stream.timeouts.poll_expired(cx).map(Err),
             ready @ Poll::Ready(_) => ready,
         });
         match admitted.await {
-            Ok(()) => Ok(run),
-            Err(fault) => Err(RunFault { fault: run.with_field_name(fault), ticket: run.ticket }),
+            Ok(()) => Ok(stream),
+            Err(error) => Err(FailedRequest { error: stream.with_field_name(error), permit: stream.permit }),
         }
     }
 
     /// Attributes a worker's rejection to the request field that caused it.
-    fn with_field_name(&self, fault: Fault) -> Fault {
-        let Fault::Generate(error) = fault else { return fault };
-        name_field(structured_output::named(error, self.guide), self.origin).map_or_else(Fault::Generate, Fault::Validate)
+    fn with_field_name(&self, error: RequestError) -> RequestError {
+        let RequestError::Generate(error) = error else { return error };
+        to_validation_error(structured_output::with_client_field_name(error, self.structured_output_field), self.origin).map_or_else(RequestError::Generate, RequestError::Validation)
     }
 
-    /// How the prompts were routed as one line of JSON, when the client wants to know; at most so many candidates each.
-    pub(crate) fn receipts(&self, candidates: usize) -> Option<String> {
-        if self.slips.is_empty() {
+    /// Returns the routing decision records as one line of JSON, if the client requested them.
+    pub(crate) fn decision_records(&self, max_candidates: usize) -> Option<String> {
+        if self.decision_traces.is_empty() {
             return None;
         }
-        let receipts = self.slips.iter().flat_map(Slip::receipts).map(|receipt| receipt.brief(candidates));
-        serde_json::to_string(&receipts.collect::<Vec<_>>())
-            .inspect_err(|error| tracing::warn!(%error, "a receipt cannot be written"))
+        let decision_records = self.decision_traces.iter().flat_map(DecisionTrace::records).map(|record| record.truncate_candidates(max_candidates));
+        serde_json::to_string(&decision_records.collect::<Vec<_>>())
+            .inspect_err(|error| tracing::warn!(%error, "failed to serialize decision records"))
             .ok()
     }
 
-    /// See [`Ticket::release_body`].
+    /// See [`AdmissionPermit::release_body`].
     pub(crate) fn release_body(&mut self) {
-        self.ticket.release_body();
+        self.permit.release_body();
     }
 
-    /// Answers of all prompts together.
-    pub(crate) fn choices(&self) -> usize {
-        self.parts.len() * self.choices_per_part as usize
+    /// Total choices over all prompts.
+    pub(crate) fn num_choices(&self) -> usize {
+        self.prompts.len() * self.choices_per_prompt as usize
     }
 
-    /// What it cost so far.
     pub(crate) fn usage(&self) -> Usage {
         let mut usage = Usage::default();
-        for part in &self.parts {
-            usage.prompt_tokens += part.prompt_tokens;
-            usage.cached_tokens += part.answers.cached_tokens();
-            usage.completion_tokens += part.answers.completion_tokens();
-            usage.reasoning_tokens += part.answers.reasoning_tokens();
+        for state in &self.prompts {
+            usage.prompt_tokens += state.prompt_tokens;
+            usage.cached_tokens += state.decoder.cached_tokens();
+            usage.completion_tokens += state.decoder.completion_tokens();
+            usage.reasoning_tokens += state.decoder.reasoning_tokens();
         }
         usage
     }
 
-    /// The next news: the number of an answer with `piece` filled, or `None` when all have ended.
-    pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>, piece: &mut Piece) -> Poll<Result<Option<u32>, Fault>> {
-        piece.clear();
+    /// Fills `delta` and returns its choice index, or `None` once all choices have finished.
+    pub(crate) fn poll_delta(&mut self, cx: &mut Context<'_>, delta: &mut ChoiceDelta) -> Poll<Result<Option<u32>, RequestError>> {
+        delta.clear();
         while let Poll::Ready(next) = self.batch.poll_frame(cx) {
-            let Some((prompt, frame)) = next.map_err(|fault| self.with_field_name(fault))? else {
+            let Some((prompt, frame)) = next.map_err(|error| self.with_field_name(error))? else {
                 return Poll::Ready(Ok(None));
             };
             self.timeouts.idle_since = None;
-            let answers = &mut self.parts[prompt].answers;
-            answers.absorb(&frame, piece)?;
+            let decoder = &mut self.prompts[prompt].decoder;
+            decoder.decode_frame(&frame, delta)?;
             if !frame.tokens.is_empty() {
-                measure(&mut self.last_token, &self.ticket);
+                record_token_latency(&mut self.last_token_at, &self.permit);
             }
-            if answers.is_finished(frame.choice) {
-                self.batch.retire(prompt, |choice| answers.is_finished(choice));
+            if decoder.is_finished(frame.choice) {
+                self.batch.retire(prompt, |choice| decoder.is_finished(choice));
             }
-            if !piece.is_empty() {
-                return Poll::Ready(Ok(Some(prompt as u32 * self.choices_per_part + frame.choice)));
+            if !delta.is_empty() {
+                return Poll::Ready(Ok(Some(prompt as u32 * self.choices_per_prompt + frame.choice)));
             }
         }
         self.timeouts.poll_expired(cx).map(Err)
     }
 
-    /// Follows all answers to their end and folds them.
-    pub(crate) async fn collect(mut self) -> Result<Collected, RunFault> {
-        let mut transcript = Transcript::new(self.choices());
-        let mut piece = Piece::default();
+    /// Aggregates the stream for a non-streaming response.
+    pub(crate) async fn collect(mut self) -> Result<CollectedOutput, FailedRequest> {
+        let mut output = AggregatedOutput::new(self.num_choices());
+        let mut delta = ChoiceDelta::default();
         loop {
-            match poll_fn(|cx| self.poll_piece(cx, &mut piece)).await {
-                Ok(Some(choice)) => match self.ticket.add_memory(buffered_bytes(&piece)) {
-                    Ok(()) => transcript.absorb(choice as usize, &mut piece),
-                    Err(fault) => return Err(RunFault { fault: fault.into(), ticket: self.ticket }),
+            match poll_fn(|cx| self.poll_delta(cx, &mut delta)).await {
+                Ok(Some(choice)) => match self.permit.add_memory(buffered_bytes(&delta)) {
+                    Ok(()) => output.append(choice as usize, &mut delta),
+                    Err(error) => return Err(FailedRequest { error: error.into(), permit: self.permit }),
                 },
                 Ok(None) => {
-                    let (usage, receipts) = (self.usage(), self.receipts(RECEIPT_CANDIDATES));
-                    return Ok(Collected { transcript, usage, receipts, ticket: self.ticket });
+                    let (usage, decision_records) = (self.usage(), self.decision_records(MAX_HEADER_CANDIDATES));
+                    return Ok(CollectedOutput { output, usage, decision_records, permit: self.permit });
                 }
-                Err(fault) => return Err(RunFault { fault, ticket: self.ticket }),
+                Err(error) => return Err(FailedRequest { error, permit: self.permit }),
             }
         }
     }
 
-    /// Ends the work and says how it went. The ticket stays until the run is dropped.
-    pub(crate) fn settle(&mut self, outcome: Outcome) {
+    /// Cancels remaining work and sets the outcome. The permit is held until the stream is dropped.
+    pub(crate) fn finish(&mut self, outcome: StatusClass) {
         self.batch.cancel();
-        self.ticket.settle(outcome);
+        self.permit.set_outcome(outcome);
     }
 }
 
 /// The optional total timeout and the stream idle timeout, on one timer.
 struct Timeouts {
     deadline: Option<tokio::time::Instant>,
-    idle_max: Duration,
-    /// When the wait for the next frame began. Time in which the client does not read pending output is not idle time.
+    idle_timeout: Duration,
+    /// When the wait for the next frame began. Time in which the client does not read pending
+    /// output is not idle time.
     idle_since: Option<tokio::time::Instant>,
-    /// Fires no later than either timeout. It is moved only when it fires, which saves a timer update per token.
+    /// Fires no later than either timeout. It is moved only when it fires, which saves a timer
+    /// update per token.
     timer: Pin<Box<Sleep>>,
 }
 
 impl Timeouts {
-    fn new(deadline: Option<tokio::time::Instant>, idle_max: Duration) -> Self {
-        let idle_at = tokio::time::Instant::now() + idle_max;
+    fn new(deadline: Option<tokio::time::Instant>, idle_timeout: Duration) -> Self {
+        let idle_at = tokio::time::Instant::now() + idle_timeout;
         let timer = Box::pin(tokio::time::sleep_until(deadline.map_or(idle_at, |at| at.min(idle_at))));
-        Self { deadline, idle_max, idle_since: None, timer }
+        Self { deadline, idle_timeout, idle_since: None, timer }
     }
 
-    fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<Fault> {
-        let idle_at = *self.idle_since.get_or_insert_with(tokio::time::Instant::now) + self.idle_max;
+    fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<RequestError> {
+        let idle_at = *self.idle_since.get_or_insert_with(tokio::time::Instant::now) + self.idle_timeout;
         let due = self.deadline.map_or(idle_at, |at| at.min(idle_at));
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.timer.deadline() >= due {
                 let is_idle = due == idle_at;
                 return Poll::Ready(if is_idle {
-                    Fault::StreamIdle(self.idle_max)
+                    RequestError::StreamIdle(self.idle_timeout)
                 } else {
                     GenerateError::Deadline.into()
                 });
@@ -245,30 +243,29 @@ impl Timeouts {
     }
 }
 
-/// Candidates in a receipt that travels as a header: proxies take headers of some kilobytes.
-const RECEIPT_CANDIDATES: usize = 3;
+/// Candidates per decision record in a response header. Proxies limit headers to a few kilobytes.
+const MAX_HEADER_CANDIDATES: usize = 3;
 
-/// All answers, whole.
-pub(crate) struct Collected {
-    pub(crate) transcript: Transcript,
+pub(crate) struct CollectedOutput {
+    pub(crate) output: AggregatedOutput,
     pub(crate) usage: Usage,
-    /// See [`Run::receipts`].
-    pub(crate) receipts: Option<String>,
-    pub(crate) ticket: Ticket,
+    /// See [`OutputStream::decision_records`].
+    pub(crate) decision_records: Option<String>,
+    pub(crate) permit: AdmissionPermit,
 }
 
-/// A fault and the ticket of the request it ends.
-pub(crate) struct RunFault {
-    pub(crate) fault: Fault,
-    pub(crate) ticket: Ticket,
+/// An error that returns the request's permit to the caller.
+pub(crate) struct FailedRequest {
+    pub(crate) error: RequestError,
+    pub(crate) permit: AdmissionPermit,
 }
 
-/// Time to the first token, then between tokens.
-fn measure(last_token: &mut Option<Instant>, ticket: &Ticket) {
+/// Records TTFT for the first token and ITL afterward.
+fn record_token_latency(last_token_at: &mut Option<Instant>, permit: &AdmissionPermit) {
     let now = Instant::now();
-    match last_token.replace(now) {
-        None => ticket.metrics().ttft_s.record((now - ticket.since()).as_secs_f64()),
-        Some(before) => ticket.metrics().itl_s.record((now - before).as_secs_f64()),
+    match last_token_at.replace(now) {
+        None => permit.metrics().ttft_s.record((now - permit.arrived_at()).as_secs_f64()),
+        Some(previous) => permit.metrics().itl_s.record((now - previous).as_secs_f64()),
     }
 }
 

@@ -1,10 +1,12 @@
 //! Decouples a worker's stream from the client's socket.
 //!
-//! hyper stops polling a response body when the client stops reading, which would hold the router reservation after the
-//! engine has finished. A [`ReadAhead`] therefore owns a task that takes over when its consumer lags and buffers the
-//! output. A consumer that keeps up polls the source directly, without a task switch per token.
+//! hyper stops polling a response body when the client stops reading, which would hold the router
+//! reservation after the engine has finished. A [`ReadAhead`] therefore owns a task that takes over
+//! when its consumer lags and buffers the output. A consumer that keeps up polls the source
+//! directly, without a task switch per token.
 //!
-//! Buffers are charged to a per-tenant [`Quota`]. A stream whose buffer outgrows the quota is cancelled.
+//! Buffers are charged to a per-tenant [`Quota`]. A stream whose buffer outgrows the quota is
+//! cancelled.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -26,17 +28,18 @@ use tokio::time::timeout;
 
 use super::batch::PartEvent;
 use super::batch::PartStream;
-use crate::error::Fault;
+use crate::error::RequestError;
 use crate::quota::Quota;
 use crate::quota::Reservation;
 use crate::quota::Tenant;
 
 /// How often the task checks whether the consumer lags.
-const TICK: Duration = Duration::from_millis(250);
-/// Buffers are charged in whole units, rounded down, so a stream that lags briefly is never cancelled.
+const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Buffers are charged in whole units, rounded down, so a stream that lags briefly is never
+/// cancelled.
 const CHARGE_UNIT_BYTES: usize = 32 << 10;
 
-type Item = Result<PartEvent, Fault>;
+type Item = Result<PartEvent, RequestError>;
 
 /// The quota and tenant that a request's buffers are charged to.
 pub(crate) struct BufferBudget {
@@ -74,7 +77,7 @@ impl State {
         if !self.charge(self.buffered_bytes + item_bytes(&item)) {
             self.source = None;
             self.buffer = VecDeque::new();
-            item = Err(Fault::SlowReader);
+            item = Err(RequestError::SlowReader);
             self.charge(item_bytes(&item));
         }
         self.buffer.push_back(item);
@@ -150,7 +153,7 @@ impl Stream for ReadAhead {
 
 async fn fill(state: Weak<Mutex<State>>) {
     let poll = |cx: &mut Context<'_>| with_state(&state, |state| state.poll_fill(cx)).unwrap_or(Poll::Ready(()));
-    while timeout(TICK, poll_fn(poll)).await.is_err() {
+    while timeout(LAG_CHECK_INTERVAL, poll_fn(poll)).await.is_err() {
         with_state(&state, |state| state.caught_up = false);
     }
 }
@@ -204,7 +207,7 @@ mod tests {
         let quota = quota();
         let _whole_share = unread_stream(&quota, "a", events_in(CAPACITY / 2)).await;
         let events = events_in(CAPACITY / 8);
-        assert!(matches!(unread_stream(&quota, "a", events).await.next().await, Some(Err(Fault::SlowReader))));
+        assert!(matches!(unread_stream(&quota, "a", events).await.next().await, Some(Err(RequestError::SlowReader))));
         assert_eq!(unread_stream(&quota, "b", events).await.count().await, events);
     }
 }

@@ -8,126 +8,127 @@ use hyper::header::HeaderValue;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::ModelCard;
 
-use crate::admission::Ticket;
-use crate::auth::identity::Who;
-use crate::state::App;
-use crate::state::Names;
-use crate::state::unix_s;
-use crate::http::routing_headers::Manner;
-use crate::http::routing_headers::RECEIPT;
-use crate::openai::request::Delivery;
-use crate::openai::request::Params;
-use crate::openai::response::ReplyHead;
-use crate::openai::response::ReplyWriter;
-use crate::openai::response::Shape;
+use crate::admission::AdmissionPermit;
+use crate::auth::identity::RequestIdentity;
+use crate::state::AppState;
+use crate::state::RequestContext;
+use crate::state::unix_time_secs;
+use crate::http::routing_headers::RoutingHeaders;
+use crate::http::routing_headers::DECISION_RECORD_HEADER;
+use crate::openai::request::ResponseMode;
+use crate::openai::request::CommonParams;
+use crate::openai::response::ResponseMetadata;
+use crate::openai::response::ResponseWriter;
+use crate::openai::response::CompletionKind;
 use crate::openai::generate_spec::PromptOrigin;
-use crate::preprocess::PromptModel;
+use crate::preprocess::ModelTokenizer;
 use crate::http::json_response;
-use super::output_stream::Collected;
-use super::output_stream::Run;
-use super::output_stream::RunFault;
-use super::output_stream::Start;
+use super::output_stream::CollectedOutput;
+use super::output_stream::OutputStream;
+use super::output_stream::FailedRequest;
+use super::output_stream::OutputStreamParams;
 use super::sse;
-use crate::postprocess::MessageRules;
-use crate::postprocess::TextRules;
+use crate::postprocess::MessageParserConfig;
+use crate::postprocess::PostprocessConfig;
 
-/// Roughly how much faster a byte is serialized than tokenized; scales the size of a tokenizer pool job.
+/// Roughly how much faster a byte is serialized than tokenized; scales the size of a tokenizer pool
+/// job.
 const SERIALIZE_SPEEDUP: usize = 32;
 
 /// A request that was tokenized and validated for one model version.
 pub(crate) struct PreprocessedRequest {
     pub(crate) card: ModelCard,
-    pub(crate) model: Arc<PromptModel>,
-    pub(crate) params: Params,
+    pub(crate) tokenizer: Arc<ModelTokenizer>,
+    pub(crate) params: CommonParams,
     pub(crate) specs: Vec<GenerateSpec>,
     pub(crate) origin: PromptOrigin,
-    pub(crate) shape: Shape,
-    /// Rules for parsing reasoning and tool calls from the output.
-    pub(crate) message: MessageRules,
+    pub(crate) kind: CompletionKind,
+    pub(crate) parser_config: MessageParserConfig,
     /// The text of each prompt; empty without `echo`.
     pub(crate) echo: Vec<String>,
 }
 
-/// Who sent a request and where it is routed.
+/// A request's identity and routing inputs.
 pub(crate) struct RequestMeta<'a> {
-    pub(crate) names: &'a Names,
-    pub(crate) who: &'a Who,
-    pub(crate) manner: &'a Manner,
+    pub(crate) context: &'a RequestContext,
+    pub(crate) identity: &'a RequestIdentity,
+    pub(crate) routing: &'a RoutingHeaders,
     /// Sequence slots of the selected model version.
     pub(crate) capacity: u32,
 }
 
-/// Sends the job to the workers and builds the response. On error, nothing has been sent to the client.
+/// Sends the job to the workers and builds the response. On error, nothing has been sent to the
+/// client.
 pub(crate) async fn respond(
-    app: &App,
+    app: &AppState,
     meta: RequestMeta<'_>,
-    ticket: Ticket,
+    permit: AdmissionPermit,
     job: PreprocessedRequest,
-) -> Result<Response, RunFault> {
-    let RequestMeta { names, who, manner, capacity } = meta;
-    let rules = TextRules {
-        decoding: job.model.decoding().clone(),
-        stops: job.params.stops.as_slice().into(),
-        tokens_min: job.params.tokens_min,
-        skip_special: job.params.skip_special,
-        shown: job.model.control_tokens(&job.message.marks()).into(),
+) -> Result<Response, FailedRequest> {
+    let RequestMeta { context, identity, routing, capacity } = meta;
+    let postprocess = PostprocessConfig {
+        decoder: job.tokenizer.decoder().clone(),
+        stop_strings: job.params.stop_strings.as_slice().into(),
+        min_tokens: job.params.min_tokens,
+        skip_special_tokens: job.params.skip_special_tokens,
+        preserved_tokens: job.tokenizer.special_token_ids(&job.parser_config.tags()).into(),
         logprobs: job.params.logprobs.is_some(),
-        message: job.message,
+        parser_config: job.parser_config,
     };
-    let head = ReplyHead {
-        request: names.request,
-        created_s: unix_s(),
+    let metadata = ResponseMetadata {
+        request_id: context.request_id,
+        created_s: unix_time_secs(),
         model: job.card.id.as_str().to_owned(),
-        shape: job.shape,
-        logprobs: rules.logprobs,
-        decoding: rules.decoding.clone(),
-        call_seed: rand::random(),
+        kind: job.kind,
+        logprobs: postprocess.logprobs,
+        decoder: postprocess.decoder.clone(),
+        tool_call_id_seed: rand::random(),
     };
-    let start = Start {
+    let stream_params = OutputStreamParams {
         app,
-        names,
-        who: who.clone(),
-        manner: manner.clone(),
+        context,
+        identity: identity.clone(),
+        routing: routing.clone(),
         capacity,
         origin: job.origin,
-        guide: job.params.guide.as_ref().map(|asked| asked.field),
-        rules: Arc::new(rules),
-        streaming: matches!(job.params.delivery, Delivery::Stream { .. }),
+        structured_output_field: job.params.structured_output.as_ref().map(|requested| requested.field),
+        postprocess: Arc::new(postprocess),
+        streaming: matches!(job.params.response_mode, ResponseMode::Stream { .. }),
     };
     let choices = job.params.choices as usize;
     // The echoed prompt is prepended to each of its choices.
     let echo: Vec<String> = job.echo.into_iter().flat_map(|text| std::iter::repeat_n(text, choices)).collect();
-    let mut run = Run::start(ticket, start, job.specs).await?;
-    match job.params.delivery {
-        Delivery::Stream { include_usage } => {
-            let writer = ReplyWriter::new(head, run.choices(), include_usage);
-            run.release_body();
+    let mut stream = OutputStream::start(permit, stream_params, job.specs).await?;
+    match job.params.response_mode {
+        ResponseMode::Stream { include_usage } => {
+            let writer = ResponseWriter::new(metadata, stream.num_choices(), include_usage);
+            stream.release_body();
             let options = sse::SseOptions { include_usage, keep_alive: app.config.limits.sse_keep_alive, echo };
-            Ok(sse::respond(run, writer, options))
+            Ok(sse::respond(stream, writer, options))
         }
-        Delivery::Unary => unary(app, run, head, echo).await,
+        ResponseMode::Unary => respond_unary(app, stream, metadata, echo).await,
     }
 }
 
-async fn unary(app: &App, run: Run, head: ReplyHead, echo: Vec<String>) -> Result<Response, RunFault> {
-    let writer = ReplyWriter::new(head, run.choices(), false);
-    let Collected { mut transcript, usage, receipts, ticket } = run.collect().await?;
-    let estimate = ticket.memory_bytes();
+async fn respond_unary(app: &AppState, stream: OutputStream, metadata: ResponseMetadata, echo: Vec<String>) -> Result<Response, FailedRequest> {
+    let writer = ResponseWriter::new(metadata, stream.num_choices(), false);
+    let CollectedOutput { mut output, usage, decision_records, permit } = stream.collect().await?;
+    let estimate = permit.memory_bytes();
     let serialize = move || {
-        for (answer, prompt) in transcript.answers.iter_mut().zip(echo) {
-            answer.text.insert_str(0, &prompt);
+        for (choice, prompt) in output.outputs.iter_mut().zip(echo) {
+            choice.text.insert_str(0, &prompt);
         }
         let mut out = BytesMut::with_capacity(estimate);
-        writer.unary(&mut out, &transcript, &usage);
+        writer.write_response(&mut out, &output, &usage);
         out.freeze()
     };
-    let mut response = match app.pool.run(ticket.tenant(), estimate / SERIALIZE_SPEEDUP, serialize).await {
-        Ok(document) => json_response::document(document, ticket),
-        Err(fault) => return Err(RunFault { fault, ticket }),
+    let mut response = match app.pool.run(permit.tenant(), estimate / SERIALIZE_SPEEDUP, serialize).await {
+        Ok(document) => json_response::ok(document, permit),
+        Err(error) => return Err(FailedRequest { error, permit }),
     };
     // Node names are ASCII, so the conversion to a header value cannot fail.
-    if let Some(value) = receipts.and_then(|line| HeaderValue::try_from(line).ok()) {
-        response.headers_mut().insert(RECEIPT, value);
+    if let Some(value) = decision_records.and_then(|line| HeaderValue::try_from(line).ok()) {
+        response.headers_mut().insert(DECISION_RECORD_HEADER, value);
     }
     Ok(response)
 }

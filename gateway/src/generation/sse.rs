@@ -1,7 +1,8 @@
-//! A reply as server-sent events.
+//! Streams a response as server-sent events (SSE).
 //!
-//! Whatever frames are there go out in one write; nothing waits for more. A stream ends with `[DONE]`, or with one
-//! error event; the HTTP body is well formed in both cases. Silence is broken by comments.
+//! All ready deltas are coalesced into one write without waiting for more. The stream ends with
+//! `[DONE]` or a single error event, and the HTTP body is well formed in both cases. Idle streams
+//! get keep-alive comments.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -20,80 +21,79 @@ use hyper::header::HeaderValue;
 use tokio::time::Instant;
 use tokio::time::Sleep;
 
-use starling_protocol::decision::CANDIDATES_MAX;
+use starling_protocol::decision::MAX_RECORDED_CANDIDATES;
 
-use crate::state::buffer;
-use crate::error::Fault;
-use crate::http::routing_headers::RECEIPT;
-use crate::metrics::Outcome;
-use crate::openai::response::ReplyWriter;
-use super::output_stream::Run;
-use crate::postprocess::Piece;
+use crate::state::response_buffer;
+use crate::error::RequestError;
+use crate::http::routing_headers::DECISION_RECORD_HEADER;
+use crate::metrics::StatusClass;
+use crate::openai::response::ResponseWriter;
+use super::output_stream::OutputStream;
+use crate::postprocess::ChoiceDelta;
 
-/// A write is closed at this size; what is left goes into the next.
-const WRITE_BYTES_MAX: usize = 32 * 1024;
+/// Coalescing stops once the buffer reaches this size.
+const MAX_WRITE_BYTES: usize = 32 * 1024;
 
-/// The body of a streamed reply. Its drop cancels the work and gives the permit back.
+/// A streaming response body. Dropping it cancels generation and releases the permit.
 pub(crate) struct SseBody {
-    run: Run,
-    writer: ReplyWriter,
+    stream: OutputStream,
+    writer: ResponseWriter,
     include_usage: bool,
-    piece: Piece,
+    delta: ChoiceDelta,
     buffer: BytesMut,
     keep_alive: Duration,
-    silence: Pin<Box<Sleep>>,
+    keep_alive_timer: Pin<Box<Sleep>>,
     last_write: Instant,
     ended: bool,
 }
 
-/// How a stream is written.
 pub(crate) struct SseOptions {
     pub(crate) include_usage: bool,
     pub(crate) keep_alive: Duration,
-    /// Texts shown before each answer, by choice; empty for none.
+    /// The prompt text to prepend to each choice; empty without `echo`.
     pub(crate) echo: Vec<String>,
 }
 
-/// The response of a stream whose prompts have been accepted.
-pub(crate) fn respond(run: Run, writer: ReplyWriter, options: SseOptions) -> Response {
+/// Builds the response once a worker has accepted the request.
+pub(crate) fn respond(stream: OutputStream, writer: ResponseWriter, options: SseOptions) -> Response {
     let now = Instant::now();
     let mut body = SseBody {
-        run,
+        stream,
         writer,
         include_usage: options.include_usage,
-        piece: Piece::default(),
-        buffer: buffer(),
+        delta: ChoiceDelta::default(),
+        buffer: response_buffer(),
         keep_alive: options.keep_alive,
-        silence: Box::pin(tokio::time::sleep_until(now + options.keep_alive)),
+        keep_alive_timer: Box::pin(tokio::time::sleep_until(now + options.keep_alive)),
         last_write: now,
         ended: false,
     };
     for (choice, text) in options.echo.into_iter().enumerate() {
-        let piece = Piece { text, ..Piece::default() };
-        body.writer.piece(&mut body.buffer, choice as u32, &piece);
+        let delta = ChoiceDelta { text, ..ChoiceDelta::default() };
+        body.writer.write_delta(&mut body.buffer, choice as u32, &delta);
     }
     let mut response = Response::new(Body::new(body));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    // Tells nginx not to collect events.
+    // Disable nginx response buffering.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 
 impl SseBody {
-    /// Fills the buffer with all that is there now. True when the stream is over.
+    /// Serializes the ready deltas. Returns true when the stream has ended.
     fn fill(&mut self, cx: &mut Context<'_>) -> bool {
-        while self.buffer.len() < WRITE_BYTES_MAX {
-            match self.run.poll_piece(cx, &mut self.piece) {
+        while self.buffer.len() < MAX_WRITE_BYTES {
+            match self.stream.poll_delta(cx, &mut self.delta) {
                 Poll::Pending => return false,
-                Poll::Ready(Ok(Some(choice))) => self.writer.piece(&mut self.buffer, choice, &self.piece),
+                Poll::Ready(Ok(Some(choice))) => self.writer.write_delta(&mut self.buffer, choice, &self.delta),
                 Poll::Ready(Ok(None)) => {
-                    self.end();
+                    self.finish();
                     return true;
                 }
-                Poll::Ready(Err(fault)) => {
-                    self.fail(&fault);
+                Poll::Ready(Err(error)) => {
+                    self.fail(&error);
                     return true;
                 }
             }
@@ -101,46 +101,46 @@ impl SseBody {
         false
     }
 
-    fn end(&mut self) {
+    fn finish(&mut self) {
         if self.include_usage {
-            self.writer.usage_event(&mut self.buffer, &self.run.usage());
+            self.writer.write_usage_chunk(&mut self.buffer, &self.stream.usage());
         }
-        self.receipt();
+        self.write_decision_records();
         self.buffer.extend_from_slice(b"data: [DONE]\n\n");
-        self.run.settle(Outcome::Ok);
+        self.stream.finish(StatusClass::Ok);
     }
 
-    /// How the request was routed, as a comment, which every client of events skips.
-    fn receipt(&mut self) {
-        if let Some(line) = self.run.receipts(CANDIDATES_MAX) {
-            for part in [": ", RECEIPT, " ", &line, "\n\n"] {
+    /// Writes the records as an SSE comment, which clients ignore.
+    fn write_decision_records(&mut self) {
+        if let Some(line) = self.stream.decision_records(MAX_RECORDED_CANDIDATES) {
+            for part in [": ", DECISION_RECORD_HEADER, " ", &line, "\n\n"] {
                 self.buffer.extend_from_slice(part.as_bytes());
             }
         }
     }
 
-    fn fail(&mut self, fault: &Fault) {
-        let answer = fault.answer();
-        tracing::warn!(code = answer.code, message = %answer.message, "a stream ended with an error");
-        self.receipt();
+    fn fail(&mut self, error: &RequestError) {
+        let api_error = error.to_api_error();
+        tracing::warn!(code = api_error.code, message = %api_error.message, "response stream failed");
+        self.write_decision_records();
         self.buffer.extend_from_slice(b"data: ");
-        answer.write(&mut self.buffer);
+        api_error.write_json(&mut self.buffer);
         self.buffer.extend_from_slice(b"\n\n");
-        self.run.settle(Outcome::of(answer.status.as_u16()));
+        self.stream.finish(StatusClass::from_status(api_error.status.as_u16()));
     }
 
-    /// A comment when nothing was written for too long.
-    fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while self.silence.as_mut().poll(cx).is_ready() {
+    /// Writes a keep-alive comment if the stream has been idle for `keep_alive`.
+    fn poll_keep_alive(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.keep_alive_timer.as_mut().poll(cx).is_ready() {
             let due = self.last_write + self.keep_alive;
             let now = Instant::now();
             if due <= now {
-                self.silence.as_mut().reset(now + self.keep_alive);
+                self.keep_alive_timer.as_mut().reset(now + self.keep_alive);
                 self.buffer.extend_from_slice(b": keep-alive\n\n");
                 return Poll::Ready(());
             }
-            // Writes do not move the timer, they only make it come round again.
-            self.silence.as_mut().reset(due);
+            // The timer is reset lazily here instead of on every write.
+            self.keep_alive_timer.as_mut().reset(due);
         }
         Poll::Pending
     }
@@ -156,7 +156,7 @@ impl hyper::body::Body for SseBody {
             return Poll::Ready(None);
         }
         this.ended = this.fill(cx);
-        if this.buffer.is_empty() && this.poll_silence(cx).is_pending() {
+        if this.buffer.is_empty() && this.poll_keep_alive(cx).is_pending() {
             return Poll::Pending;
         }
         this.last_write = Instant::now();

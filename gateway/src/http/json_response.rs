@@ -1,4 +1,4 @@
-//! A reply as one document, whose ticket is kept until the body is gone.
+//! Non-streaming JSON responses.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -14,15 +14,15 @@ use hyper::body::SizeHint;
 use hyper::header::CONTENT_TYPE;
 use hyper::header::HeaderValue;
 
-use crate::admission::Ticket;
-use crate::error::Fault;
-use crate::metrics::Outcome;
+use crate::admission::AdmissionPermit;
+use crate::error::RequestError;
+use crate::metrics::StatusClass;
 use crate::quota::Reservation;
 
-/// A document and the ticket of its request.
-struct TicketBody {
+/// Holds the admission permit until the body is dropped.
+struct PermitBody {
     document: Option<Bytes>,
-    _ticket: Ticket,
+    _permit: AdmissionPermit,
 }
 
 /// Keeps a response accounted to the memory budget until its last byte is written.
@@ -37,32 +37,32 @@ impl AsRef<[u8]> for AccountedBytes {
     }
 }
 
-/// A good reply.
-pub(crate) fn document(bytes: Bytes, mut ticket: Ticket) -> Response {
-    ticket.settle(Outcome::Ok);
-    let bytes = Bytes::from_owner(AccountedBytes { bytes, _memory: ticket.take_memory() });
-    with_ticket(StatusCode::OK, bytes, ticket)
+/// Builds a 200 response and records the outcome.
+pub(crate) fn ok(bytes: Bytes, mut permit: AdmissionPermit) -> Response {
+    permit.set_outcome(StatusClass::Ok);
+    let bytes = Bytes::from_owner(AccountedBytes { bytes, _memory: permit.take_memory() });
+    with_permit(StatusCode::OK, bytes, permit)
 }
 
-/// The reply to a fault.
-pub(crate) fn refuse(fault: &Fault, mut ticket: Ticket) -> Response {
-    let answer = fault.answer();
-    // Overload and shutdown are news once, not once a request; the counters have them.
-    if answer.status.is_server_error() && answer.retry_after.is_none() {
-        tracing::warn!(code = answer.code, message = %answer.message, "a request failed");
+/// Builds an error response and records the outcome.
+pub(crate) fn reject(error: &RequestError, mut permit: AdmissionPermit) -> Response {
+    let api_error = error.to_api_error();
+    // Overload and shutdown errors would flood the log; metrics count them.
+    if api_error.status.is_server_error() && api_error.retry_after.is_none() {
+        tracing::warn!(code = api_error.code, message = %api_error.message, "request failed");
     }
-    ticket.settle(Outcome::of(answer.status.as_u16()));
-    answer.response()
+    permit.set_outcome(StatusClass::from_status(api_error.status.as_u16()));
+    api_error.to_response()
 }
 
-fn with_ticket(status: StatusCode, bytes: Bytes, ticket: Ticket) -> Response {
-    let mut response = Response::new(Body::new(TicketBody { document: Some(bytes), _ticket: ticket }));
+fn with_permit(status: StatusCode, bytes: Bytes, permit: AdmissionPermit) -> Response {
+    let mut response = Response::new(Body::new(PermitBody { document: Some(bytes), _permit: permit }));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-impl hyper::body::Body for TicketBody {
+impl hyper::body::Body for PermitBody {
     type Data = Bytes;
     type Error = Infallible;
 

@@ -1,105 +1,102 @@
-//! What a request's headers say about how it is to be routed: its session, and wishes about the worker.
+//! Parses the session, adapter and routing constraint headers.
 //!
-//! Called by the handlers once the key is known. A header that asks for more than the key allows is refused, never
-//! ignored: who pins a request must not believe that it was pinned.
+//! A header that the API key does not permit is rejected, so a constraint is never silently
+//! ignored.
 
-use crate::error::ADAPTER;
+use crate::error::ADAPTER_HEADER;
 use hyper::HeaderMap;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
-use starling_protocol::constraints::Selector;
-use starling_protocol::constraints::Wishes;
+use starling_protocol::constraints::LabelSelector;
+use starling_protocol::constraints::RoutingConstraints;
 
 use crate::auth::identity::Caller;
 use crate::auth::identity::Scope;
-use crate::error::HttpFault;
+use crate::error::HttpError;
 
-/// Only this worker: `NODE/INDEX`.
-pub(crate) const WORKER: &str = "x-starling-worker";
-/// Only workers of these labels.
-pub(crate) const SELECT: &str = "x-starling-select";
-/// Taints that are borne, joined by commas.
-pub(crate) const TOLERATE: &str = "x-starling-tolerate";
-/// Only workers of this revision of the model, by their label `revision`.
-pub(crate) const REVISION: &str = "x-starling-revision";
-/// `1`: the decision is told in the reply, under the same name.
-pub(crate) const RECEIPT: &str = "x-starling-receipt";
+/// Pins the request to the worker `NODE/INDEX`.
+pub(crate) const WORKER_HEADER: &str = "x-starling-worker";
+/// A worker label selector.
+pub(crate) const SELECT_HEADER: &str = "x-starling-select";
+/// Comma-separated taints to tolerate.
+pub(crate) const TOLERATE_HEADER: &str = "x-starling-tolerate";
+/// Selects workers by their `revision` label.
+pub(crate) const REVISION_HEADER: &str = "x-starling-revision";
+/// `1` requests routing decision records, which are returned under the same name.
+pub(crate) const DECISION_RECORD_HEADER: &str = "x-starling-receipt";
 
-/// Longest session name, bytes.
-const SESSION_BYTES_MAX: usize = 256;
-/// Longest name of a revision or an adapter, bytes.
-const NAME_BYTES_MAX: usize = 128;
-/// Taints that one request may name.
-const TAINTS_MAX: usize = 16;
+const MAX_SESSION_BYTES: usize = 256;
+/// Maximum length of a revision or adapter name.
+const MAX_NAME_BYTES: usize = 128;
+const MAX_TOLERATIONS: usize = 16;
 
-/// How a request is to be routed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Manner {
+pub(crate) struct RoutingHeaders {
     pub(crate) session: Option<String>,
-    pub(crate) wishes: Wishes,
+    pub(crate) constraints: RoutingConstraints,
     pub(crate) adapter: Option<String>,
 }
 
-impl Manner {
-    /// From a request's head. `session_header` is in lower case.
-    pub(crate) fn of(headers: &HeaderMap, session_header: &str, caller: &Caller) -> Result<Self, HttpFault> {
-        let mut wishes = Wishes::default();
-        if let Some(text) = text(headers, WORKER)? {
-            caller.need(Scope::Pin, WORKER)?;
-            wishes.worker = Some(worker(text)?);
+impl RoutingHeaders {
+    /// `session_header` must be lowercase.
+    pub(crate) fn parse(headers: &HeaderMap, session_header: &str, caller: &Caller) -> Result<Self, HttpError> {
+        let mut constraints = RoutingConstraints::default();
+        if let Some(text) = header_str(headers, WORKER_HEADER)? {
+            caller.require_scope(Scope::Pin, WORKER_HEADER)?;
+            constraints.worker = Some(parse_worker_id(text)?);
         }
-        if let Some(text) = text(headers, SELECT)? {
-            caller.need(Scope::Select, SELECT)?;
-            Selector::parse(text).map_err(|reason| wrong(SELECT, reason))?;
-            text.clone_into(&mut wishes.select);
+        if let Some(text) = header_str(headers, SELECT_HEADER)? {
+            caller.require_scope(Scope::Select, SELECT_HEADER)?;
+            LabelSelector::parse(text).map_err(|reason| invalid_header(SELECT_HEADER, reason))?;
+            text.clone_into(&mut constraints.selector);
         }
-        if let Some(text) = text(headers, TOLERATE)? {
-            caller.need(Scope::Select, TOLERATE)?;
-            wishes.tolerate = text.split(',').map(|taint| taint.trim().to_owned()).collect();
-            if wishes.tolerate.len() > TAINTS_MAX || wishes.tolerate.iter().any(String::is_empty) {
-                return Err(wrong(TOLERATE, format!("names 1 to {TAINTS_MAX} taints, joined by commas")));
+        if let Some(text) = header_str(headers, TOLERATE_HEADER)? {
+            caller.require_scope(Scope::Select, TOLERATE_HEADER)?;
+            constraints.tolerations = text.split(',').map(|taint| taint.trim().to_owned()).collect();
+            if constraints.tolerations.len() > MAX_TOLERATIONS || constraints.tolerations.iter().any(String::is_empty) {
+                return Err(invalid_header(TOLERATE_HEADER, format!("must list 1 to {MAX_TOLERATIONS} comma-separated taints")));
             }
         }
-        wishes.revision = name(headers, REVISION)?;
-        let adapter = name(headers, ADAPTER)?;
-        wishes.receipt = match text(headers, RECEIPT)? {
+        constraints.revision = parse_name(headers, REVISION_HEADER)?;
+        let adapter = parse_name(headers, ADAPTER_HEADER)?;
+        constraints.explain = match header_str(headers, DECISION_RECORD_HEADER)? {
             None | Some("0") => false,
             Some("1") => true,
-            Some(_) => return Err(wrong(RECEIPT, "is 1 or 0".to_owned())),
+            Some(_) => return Err(invalid_header(DECISION_RECORD_HEADER, "must be 1 or 0".to_owned())),
         };
         let session = headers.get(session_header).map(|value| {
             let bytes = value.as_bytes();
-            // Any bytes are a name; they are compared, never shown.
-            let good = (1..=SESSION_BYTES_MAX).contains(&bytes.len());
-            good.then(|| String::from_utf8_lossy(bytes).into_owned()).ok_or_else(|| HttpFault::Header {
+            // Session IDs are opaque and only compared, so any bytes are allowed.
+            let is_valid = (1..=MAX_SESSION_BYTES).contains(&bytes.len());
+            is_valid.then(|| String::from_utf8_lossy(bytes).into_owned()).ok_or_else(|| HttpError::InvalidHeader {
                 name: session_header.to_owned(),
-                rule: format!("has 1 to {SESSION_BYTES_MAX} bytes"),
+                rule: format!("must have 1 to {MAX_SESSION_BYTES} bytes"),
             })
         });
-        Ok(Self { session: session.transpose()?, wishes, adapter })
+        Ok(Self { session: session.transpose()?, constraints, adapter })
     }
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, HttpFault> {
+fn header_str<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, HttpError> {
     let Some(value) = headers.get(name) else { return Ok(None) };
-    value.to_str().map(|text| Some(text.trim())).map_err(|_| wrong(name, "is ASCII text".to_owned()))
+    value.to_str().map(|text| Some(text.trim())).map_err(|_| invalid_header(name, "must be ASCII text".to_owned()))
 }
 
-/// A name of which every caller may ask for.
-fn name(headers: &HeaderMap, header: &'static str) -> Result<Option<String>, HttpFault> {
-    let Some(name) = text(headers, header)? else { return Ok(None) };
-    let good = (1..=NAME_BYTES_MAX).contains(&name.len());
-    good.then(|| Some(name.to_owned())).ok_or_else(|| wrong(header, format!("has 1 to {NAME_BYTES_MAX} bytes")))
+/// Parses a revision or adapter name. Requires no scope.
+fn parse_name(headers: &HeaderMap, header: &'static str) -> Result<Option<String>, HttpError> {
+    let Some(name) = header_str(headers, header)? else { return Ok(None) };
+    let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len());
+    is_valid.then(|| Some(name.to_owned())).ok_or_else(|| invalid_header(header, format!("must have 1 to {MAX_NAME_BYTES} bytes")))
 }
 
-fn worker(text: &str) -> Result<WorkerId, HttpFault> {
-    let read = || {
+fn parse_worker_id(text: &str) -> Result<WorkerId, HttpError> {
+    let parse = || {
         let (node, index) = text.rsplit_once('/')?;
         Some(WorkerId { node: NodeId::new(node).ok()?, index: index.parse().ok()? })
     };
-    read().ok_or_else(|| wrong(WORKER, "is NODE/INDEX, for example box/0".to_owned()))
+    parse().ok_or_else(|| invalid_header(WORKER_HEADER, "must be NODE/INDEX, for example box/0".to_owned()))
 }
 
-fn wrong(name: &'static str, rule: String) -> HttpFault {
-    HttpFault::Header { name: name.to_owned(), rule }
+fn invalid_header(name: &'static str, rule: String) -> HttpError {
+    HttpError::InvalidHeader { name: name.to_owned(), rule }
 }

@@ -7,94 +7,95 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
-use super::request::Params;
-use super::validate::ValidateError;
+use super::request::CommonParams;
+use super::validate::ValidationError;
 
-/// Where a prompt came from, so that its faults name the field.
+/// The request field that holds the prompt, for error messages.
 #[derive(Debug, Clone, Copy)]
 pub struct PromptOrigin {
     /// `messages` or `prompt`.
     pub param: &'static str,
 }
 
-/// Joins a checked request and its prompt to what a worker is asked. `seed` is used when the client gave none.
-pub fn spec(
-    params: &Params,
+/// Validates a request against the model and builds the worker request. `seed` is used if the
+/// client sent none.
+pub fn build_spec(
+    params: &CommonParams,
     card: &ModelCard,
     prompt: Vec<TokenId>,
     origin: PromptOrigin,
     seed: u64,
-) -> Result<GenerateSpec, ValidateError> {
+) -> Result<GenerateSpec, ValidationError> {
     let context = card.context_length as usize;
-    let room = context.saturating_sub(prompt.len());
-    if room == 0 {
-        return Err(ValidateError::Context { param: origin.param, prompt: prompt.len(), context });
+    let remaining_context = context.saturating_sub(prompt.len());
+    if remaining_context == 0 {
+        return Err(ValidationError::PromptTooLong { param: origin.param, prompt: prompt.len(), context });
     }
-    known_tokens(origin.param, &prompt, card.vocab_size)?;
-    known_tokens("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
+    check_token_ids(origin.param, &prompt, card.vocab_size)?;
+    check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
     for (id, _) in &params.logit_bias {
-        known_tokens("logit_bias", &[*id], card.vocab_size)?;
+        check_token_ids("logit_bias", &[*id], card.vocab_size)?;
     }
-    let tokens_max = match params.tokens_max {
-        // No budget means the room that is left.
-        None => u32::try_from(room).unwrap_or(u32::MAX),
-        Some(budget) if budget.tokens as usize > room => {
-            return Err(ValidateError::Room {
-                param: budget.param,
+    let max_tokens = match params.max_tokens {
+        None => u32::try_from(remaining_context).unwrap_or(u32::MAX),
+        Some(limit) if limit.tokens as usize > remaining_context => {
+            return Err(ValidationError::MaxTokensTooLarge {
+                param: limit.param,
                 prompt: prompt.len(),
-                answer: budget.tokens,
+                max_tokens: limit.tokens,
                 context,
             });
         }
-        Some(budget) => budget.tokens,
+        Some(limit) => limit.tokens,
     };
-    if params.tokens_min > tokens_max {
-        return Err(ValidateError::value("min_tokens", format!("must be at most {tokens_max}, the token budget")));
+    if params.min_tokens > max_tokens {
+        return Err(ValidationError::invalid_value("min_tokens", format!("must be at most {max_tokens}, the output token limit")));
     }
     Ok(GenerateSpec {
-        so_far: Vec::new(),
+        partial_outputs: Vec::new(),
         adapter: None,
         model: card.id.clone(),
-        version: Some(ModelVersion::of(card)),
+        version: Some(ModelVersion::from_card(card)),
         prompt,
         choices: params.choices,
         sampling: SamplingParams {
-            temperature: params.drawing.temperature.unwrap_or(1.0),
-            top_p: params.drawing.top_p.unwrap_or(1.0),
-            top_k: params.drawing.top_k.unwrap_or(0),
-            min_p: params.drawing.min_p.unwrap_or(0.0),
+            temperature: params.sampling.temperature.unwrap_or(1.0),
+            top_p: params.sampling.top_p.unwrap_or(1.0),
+            top_k: params.sampling.top_k.unwrap_or(0),
+            min_p: params.sampling.min_p.unwrap_or(0.0),
             seed: params.seed.unwrap_or(seed),
-            repetition_penalty: params.drawing.repetition_penalty.unwrap_or(1.0),
+            repetition_penalty: params.sampling.repetition_penalty.unwrap_or(1.0),
             presence_penalty: params.presence_penalty,
             frequency_penalty: params.frequency_penalty,
             logit_bias: params.logit_bias.clone(),
         },
         stop: StopParams {
-            tokens_max,
-            tokens_min: params.tokens_min,
+            max_tokens,
+            min_tokens: params.min_tokens,
             token_ids: params.stop_token_ids.clone(),
             ignore_eos: params.ignore_eos,
         },
         logprobs: params.logprobs,
         cache_salt: params.cache_salt.clone(),
-        guide: params.guide.as_ref().map(|asked| asked.guide.clone()),
+        structured_output: params.structured_output.as_ref().map(|requested| requested.constraint.clone()),
     })
 }
 
-fn known_tokens(param: &str, ids: &[TokenId], vocab: u32) -> Result<(), ValidateError> {
-    match ids.iter().find(|id| **id >= vocab) {
+fn check_token_ids(param: &str, ids: &[TokenId], vocab_size: u32) -> Result<(), ValidationError> {
+    match ids.iter().find(|id| **id >= vocab_size) {
         None => Ok(()),
         Some(id) => {
-            Err(ValidateError::value(param, format!("holds token {id}; this model has tokens 0 to {}", vocab - 1)))
+            Err(ValidationError::invalid_value(param, format!("contains token {id}; this model has tokens 0 to {}", vocab_size - 1)))
         }
     }
 }
 
-/// A worker's refusal of the prompt, with the field that the worker could not know.
-pub fn name_field(error: GenerateError, origin: PromptOrigin) -> Result<ValidateError, GenerateError> {
+/// Attributes a worker's context length error to the prompt field. Returns other errors unchanged
+/// as `Err`.
+pub fn to_validation_error(error: GenerateError, origin: PromptOrigin) -> Result<ValidationError, GenerateError> {
     match error {
         GenerateError::ContextLength { prompt, context } => {
-            Ok(ValidateError::Context { param: origin.param, prompt, context })
+            Ok(ValidationError::PromptTooLong { param: origin.param, prompt, context })
         }
         other => Err(other),
     }

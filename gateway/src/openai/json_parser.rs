@@ -1,8 +1,8 @@
 //! JSON parsing with bounded memory.
 //!
-//! A [`Value`] costs up to 400 bytes for a few bytes of input, so a body size limit alone does not bound memory.
-//! Parsing stops when a request's [`ValueBudget`] runs out. Token ids in `prompt`, the only legitimately long arrays,
-//! are stored in four bytes each and are not counted.
+//! A [`Value`] costs up to 400 bytes for a few bytes of input, so a body size limit alone does not
+//! bound memory. Parsing stops when a request's [`ValueBudget`] runs out. Token ids in `prompt`,
+//! the only legitimately long arrays, are stored in four bytes each and are not counted.
 
 use std::cell::Cell;
 use std::fmt;
@@ -17,7 +17,7 @@ use serde_json::Map;
 use serde_json::Value;
 use starling_ids::TokenId;
 
-use crate::openai::validate::ValidateError;
+use crate::openai::validate::ValidationError;
 
 /// Counts the array elements and object members of one request, including JSON nested in strings.
 #[derive(Debug)]
@@ -56,7 +56,8 @@ impl ValueBudget {
         Self { limit, used: Cell::new(0) }
     }
 
-    /// Parses a request body. After an error, [`Self::check`] distinguishes an exhausted budget from bad syntax.
+    /// Parses a request body. After an error, [`Self::check`] distinguishes an exhausted budget
+    /// from bad syntax.
     pub fn parse_body(&self, text: &str) -> serde_json::Result<ParsedBody> {
         let prompt = Cell::new(None);
         let root = self.parse_at(text, Position::Root(&prompt))?;
@@ -64,17 +65,17 @@ impl ValueBudget {
     }
 
     /// Parses the JSON in the string field `param`. Returns `None` if the string is not JSON.
-    pub fn parse_nested(&self, param: &str, text: &str) -> Result<Option<Value>, ValidateError> {
+    pub fn parse_nested(&self, param: &str, text: &str) -> Result<Option<Value>, ValidationError> {
         let value = self.parse_at(text, Position::Other).ok();
         self.check(Some(param)).map(|()| value)
     }
 
     /// Fails, naming `param`, if the budget ran out.
-    pub fn check(&self, param: Option<&str>) -> Result<(), ValidateError> {
+    pub fn check(&self, param: Option<&str>) -> Result<(), ValidationError> {
         if self.used.get() <= self.limit {
             return Ok(());
         }
-        Err(ValidateError::TooManyValues { param: param.map(str::to_owned), limit: self.limit })
+        Err(ValidationError::TooManyValues { param: param.map(str::to_owned), limit: self.limit })
     }
 
     fn parse_at(&self, text: &str, position: Position<'_>) -> serde_json::Result<Value> {

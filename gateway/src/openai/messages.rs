@@ -1,141 +1,141 @@
-//! The turns of a conversation: checked, and put into the form that chat templates read.
+//! Validates chat messages and normalizes them for chat templates.
 
 use serde_json::Map;
 use serde_json::Value;
 
-use super::field_reader::Fields;
-use super::field_reader::wrong;
+use super::field_reader::FieldReader;
+use super::field_reader::type_error;
 use super::json_parser::ValueBudget;
-use crate::openai::validate::NAME_BYTES_MAX;
-use crate::openai::validate::ValidateError;
+use crate::openai::validate::MAX_NAME_BYTES;
+use crate::openai::validate::ValidationError;
 
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
 
-/// Checks `messages` and returns one object per turn with `role`, `content` (text or null) and, where they were
-/// given, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Nothing else survives, nothing is dropped.
-pub fn read(value: Option<Value>, max: usize, budget: &ValueBudget) -> Result<Vec<Value>, ValidateError> {
+/// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
+/// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`.
+pub fn parse_messages(value: Option<Value>, max: usize, budget: &ValueBudget) -> Result<Vec<Value>, ValidationError> {
     let items = match value {
-        None => return Err(ValidateError::Missing("messages".into())),
+        None => return Err(ValidationError::Missing("messages".into())),
         Some(Value::Array(items)) => items,
-        Some(other) => return Err(wrong("messages", "a list", &other)),
+        Some(other) => return Err(type_error("messages", "a list", &other)),
     };
     if items.is_empty() || items.len() > max {
-        let rule = format!("must hold 1 to {max} messages (--max-messages), not {}", items.len());
-        return Err(ValidateError::value("messages", rule));
+        let rule = format!("must contain 1 to {max} messages (--max-messages), not {}", items.len());
+        return Err(ValidationError::invalid_value("messages", rule));
     }
-    items.into_iter().enumerate().map(|(index, item)| message(&format!("messages[{index}]"), item, budget)).collect()
+    items.into_iter().enumerate().map(|(index, item)| parse_message(&format!("messages[{index}]"), item, budget)).collect()
 }
 
-fn message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value, ValidateError> {
-    let mut fields = Fields::of(param, item)?;
-    let role = fields.string("role")?.ok_or_else(|| ValidateError::Missing(fields.name("role")))?;
+fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value, ValidationError> {
+    let mut fields = FieldReader::new(param, item)?;
+    let role = fields.string("role")?.ok_or_else(|| ValidationError::Missing(fields.field_path("role")))?;
     if !ROLES.contains(&role.as_str()) {
-        return Err(ValidateError::value(fields.name("role"), format!("must be one of {}", ROLES.join(", "))));
+        return Err(ValidationError::invalid_value(fields.field_path("role"), format!("must be one of {}", ROLES.join(", "))));
     }
-    let content = content(&mut fields)?;
-    let tool_calls = tool_calls(&mut fields, budget)?;
+    let content = parse_content(&mut fields)?;
+    let tool_calls = parse_tool_calls(&mut fields, budget)?;
     if tool_calls.is_some() && role != "assistant" {
-        return Err(ValidateError::value(fields.name("tool_calls"), "belongs to the role assistant only"));
+        return Err(ValidationError::invalid_value(fields.field_path("tool_calls"), "is only allowed in assistant messages"));
     }
-    let thought = fields.string("reasoning_content")?;
-    // An answer that was cut while it thought comes back like this, too.
-    let may_lack_content = role == "assistant" && (tool_calls.is_some() || thought.is_some());
+    let reasoning = fields.string("reasoning_content")?;
+    // Output that was truncated during reasoning also has no content.
+    let may_lack_content = role == "assistant" && (tool_calls.is_some() || reasoning.is_some());
     if content.is_none() && !may_lack_content {
-        return Err(ValidateError::Missing(fields.name("content")));
+        return Err(ValidationError::Missing(fields.field_path("content")));
     }
-    let mut turn = Map::new();
-    turn.insert("role".into(), role.into());
-    turn.insert("content".into(), content.map_or(Value::Null, Value::String));
-    if let Some(name) = short_string(&mut fields, "name")? {
-        turn.insert("name".into(), name.into());
+    let mut normalized = Map::new();
+    normalized.insert("role".into(), role.into());
+    normalized.insert("content".into(), content.map_or(Value::Null, Value::String));
+    if let Some(name) = take_bounded_string(&mut fields, "name")? {
+        normalized.insert("name".into(), name.into());
     }
     if let Some(calls) = tool_calls {
-        turn.insert("tool_calls".into(), calls);
+        normalized.insert("tool_calls".into(), calls);
     }
-    if let Some(id) = short_string(&mut fields, "tool_call_id")? {
-        turn.insert("tool_call_id".into(), id.into());
+    if let Some(id) = take_bounded_string(&mut fields, "tool_call_id")? {
+        normalized.insert("tool_call_id".into(), id.into());
     }
-    if let Some(thought) = thought {
-        turn.insert("reasoning_content".into(), thought.into());
+    if let Some(reasoning) = reasoning {
+        normalized.insert("reasoning_content".into(), reasoning.into());
     }
-    // Replies carry these; a client that sends a reply back as it came means nothing by them when empty.
+    // Clients send response messages back verbatim, including an empty `annotations`.
     if fields.list("annotations")?.is_some_and(|list| !list.is_empty()) {
-        return Err(ValidateError::Unsupported { param: fields.name("annotations"), hint: "" });
+        return Err(ValidationError::Unsupported { param: fields.field_path("annotations"), hint: "" });
     }
     fields.finish(&[("refusal", ""), ("audio", ""), ("function_call", ": use tool_calls")])?;
-    Ok(Value::Object(turn))
+    Ok(Value::Object(normalized))
 }
 
-/// A string, or text parts, which are joined by line ends.
-fn content(fields: &mut Fields) -> Result<Option<String>, ValidateError> {
-    let param = fields.name("content");
+/// Accepts a string, or text parts that are joined with newlines.
+fn parse_content(fields: &mut FieldReader) -> Result<Option<String>, ValidationError> {
+    let param = fields.field_path("content");
     let parts = match fields.take("content") {
         None => return Ok(None),
         Some(Value::String(text)) => return Ok(Some(text)),
         Some(Value::Array(parts)) => parts,
-        Some(other) => return Err(wrong(&param, "a string or a list of parts", &other)),
+        Some(other) => return Err(type_error(&param, "a string or a list of parts", &other)),
     };
     if parts.is_empty() {
-        return Err(ValidateError::value(param, "must not be an empty list"));
+        return Err(ValidationError::invalid_value(param, "must not be an empty list"));
     }
     let mut texts = Vec::with_capacity(parts.len());
     for (index, part) in parts.into_iter().enumerate() {
-        let mut fields = Fields::of(&format!("{param}[{index}]"), part)?;
-        let kind = fields.string("type")?.ok_or_else(|| ValidateError::Missing(fields.name("type")))?;
+        let mut fields = FieldReader::new(&format!("{param}[{index}]"), part)?;
+        let kind = fields.string("type")?.ok_or_else(|| ValidationError::Missing(fields.field_path("type")))?;
         if kind != "text" {
-            return Err(ValidateError::value(fields.name("type"), "must be \"text\": this server reads text only"));
+            return Err(ValidationError::invalid_value(fields.field_path("type"), "must be \"text\": this server supports only text input"));
         }
-        texts.push(fields.string("text")?.ok_or_else(|| ValidateError::Missing(fields.name("text")))?);
+        texts.push(fields.string("text")?.ok_or_else(|| ValidationError::Missing(fields.field_path("text")))?);
         fields.finish(&[])?;
     }
     Ok(Some(texts.join("\n")))
 }
 
-/// The calls of an assistant turn. Arguments that are a JSON object are handed on as one, which is what
-/// templates expect; an empty text is an empty object; any other text stays as it is.
-fn tool_calls(fields: &mut Fields, budget: &ValueBudget) -> Result<Option<Value>, ValidateError> {
-    let param = fields.name("tool_calls");
+/// Parses the arguments into objects, as templates expect. An empty string becomes `{}`, and any
+/// other string that is not a JSON object is kept as is.
+fn parse_tool_calls(fields: &mut FieldReader, budget: &ValueBudget) -> Result<Option<Value>, ValidationError> {
+    let param = fields.field_path("tool_calls");
     let Some(items) = fields.list("tool_calls")? else { return Ok(None) };
     if items.is_empty() {
         return Ok(None);
     }
     let mut calls = Vec::with_capacity(items.len());
     for (index, item) in items.into_iter().enumerate() {
-        let mut call = Fields::of(&format!("{param}[{index}]"), item)?;
-        let id = short_string(&mut call, "id")?;
+        let mut call = FieldReader::new(&format!("{param}[{index}]"), item)?;
+        let id = take_bounded_string(&mut call, "id")?;
         if call.string("type")?.is_some_and(|kind| kind != "function") {
-            return Err(ValidateError::value(call.name("type"), "must be \"function\""));
+            return Err(ValidationError::invalid_value(call.field_path("type"), "must be \"function\""));
         }
-        let mut function = call.object("function")?.ok_or_else(|| ValidateError::Missing(call.name("function")))?;
-        let name = short_string(&mut function, "name")?.ok_or_else(|| ValidateError::Missing(function.name("name")))?;
+        let mut function = call.object("function")?.ok_or_else(|| ValidationError::Missing(call.field_path("function")))?;
+        let name = take_bounded_string(&mut function, "name")?.ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
         let arguments = match function.string("arguments")? {
             None => Value::Object(Map::new()),
             Some(text) if text.trim().is_empty() => Value::Object(Map::new()),
-            Some(text) => match budget.parse_nested(&function.name("arguments"), &text)? {
+            Some(text) => match budget.parse_nested(&function.field_path("arguments"), &text)? {
                 Some(object @ Value::Object(_)) => object,
                 _ => Value::String(text),
             },
         };
         function.finish(&[])?;
-        // A call's place in a streamed list; it says nothing that the order does not.
+        // `index` comes from streaming deltas and is implied by the order.
         call.integer("index", 0, i64::MAX)?;
         call.finish(&[])?;
-        let mut made = Map::new();
+        let mut normalized = Map::new();
         if let Some(id) = id {
-            made.insert("id".into(), id.into());
+            normalized.insert("id".into(), id.into());
         }
-        made.insert("type".into(), "function".into());
-        made.insert("function".into(), serde_json::json!({"name": name, "arguments": arguments}));
-        calls.push(Value::Object(made));
+        normalized.insert("type".into(), "function".into());
+        normalized.insert("function".into(), serde_json::json!({"name": name, "arguments": arguments}));
+        calls.push(Value::Object(normalized));
     }
     Ok(Some(Value::Array(calls)))
 }
 
-/// A string of bounded length.
-pub(super) fn short_string(fields: &mut Fields, field: &str) -> Result<Option<String>, ValidateError> {
+/// Takes a non-empty string of bounded length.
+pub(super) fn take_bounded_string(fields: &mut FieldReader, field: &str) -> Result<Option<String>, ValidationError> {
     let text = fields.string(field)?;
-    if text.as_ref().is_some_and(|text| text.is_empty() || text.len() > NAME_BYTES_MAX) {
-        return Err(ValidateError::value(fields.name(field), format!("must have 1 to {NAME_BYTES_MAX} bytes")));
+    if text.as_ref().is_some_and(|text| text.is_empty() || text.len() > MAX_NAME_BYTES) {
+        return Err(ValidationError::invalid_value(fields.field_path(field), format!("must have 1 to {MAX_NAME_BYTES} bytes")));
     }
     Ok(text)
 }
@@ -146,19 +146,19 @@ mod tests {
 
     use super::*;
 
-    fn read(value: Option<Value>) -> Result<Vec<Value>, ValidateError> {
-        super::read(value, 16, &ValueBudget::new(100))
+    fn parse_messages(value: Option<Value>) -> Result<Vec<Value>, ValidationError> {
+        super::parse_messages(value, 16, &ValueBudget::new(100))
     }
 
     #[test]
-    fn req_02_no_messages_is_the_clients_fault_by_name() {
+    fn missing_or_empty_messages_are_rejected() {
         for value in [None, Some(json!([])), Some(json!("hi"))] {
-            assert_eq!(read(value).expect_err("refused").param(), Some("messages"));
+            assert_eq!(parse_messages(value).expect_err("rejected").param(), Some("messages"));
         }
     }
 
     #[test]
-    fn req_06_tool_history_survives() {
+    fn tool_history_is_preserved() {
         let history = json!([
             {"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]},
             {"role": "assistant", "content": null, "refusal": null, "annotations": [], "tool_calls":
@@ -167,16 +167,16 @@ mod tests {
                  {"id": "c3", "type": "function", "function": {"name": "h", "arguments": "{broken"}}]},
             {"role": "tool", "tool_call_id": "c1", "content": "42"},
         ]);
-        let turns = read(Some(history)).expect("good");
-        assert_eq!(turns[0], json!({"role": "user", "content": "a\nb"}));
-        assert_eq!(turns[1]["tool_calls"][0]["function"].to_string(), r#"{"name":"f","arguments":{"b":1,"a":2}}"#);
-        assert_eq!(turns[1]["tool_calls"][1]["function"]["arguments"], json!({}));
-        assert_eq!(turns[1]["tool_calls"][2]["function"]["arguments"], "{broken");
-        assert_eq!(turns[2], json!({"role": "tool", "content": "42", "tool_call_id": "c1"}));
+        let parsed = parse_messages(Some(history)).expect("valid");
+        assert_eq!(parsed[0], json!({"role": "user", "content": "a\nb"}));
+        assert_eq!(parsed[1]["tool_calls"][0]["function"].to_string(), r#"{"name":"f","arguments":{"b":1,"a":2}}"#);
+        assert_eq!(parsed[1]["tool_calls"][1]["function"]["arguments"], json!({}));
+        assert_eq!(parsed[1]["tool_calls"][2]["function"]["arguments"], "{broken");
+        assert_eq!(parsed[2], json!({"role": "tool", "content": "42", "tool_call_id": "c1"}));
     }
 
     #[test]
-    fn a_fault_names_its_place() {
+    fn errors_name_the_field_path() {
         let cases = [
             (json!([{"content": "a"}]), "messages[0].role"),
             (json!([{"role": "user", "content": "a"}, {"role": "tool_use", "content": "a"}]), "messages[1].role"),
@@ -188,7 +188,7 @@ mod tests {
             (json!(["hi"]), "messages[0]"),
         ];
         for (messages, param) in cases {
-            assert_eq!(read(Some(messages.clone())).expect_err("refused").param(), Some(param), "{messages}");
+            assert_eq!(parse_messages(Some(messages.clone())).expect_err("rejected").param(), Some(param), "{messages}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! OpenAI's words: requests read and checked, replies and stream events written. Pure.
+//! OpenAI API request validation and response serialization.
 
 pub mod generate_spec;
 pub mod field_reader;

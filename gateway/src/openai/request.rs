@@ -1,70 +1,70 @@
-//! The two completion requests, read into types. Every field is used, or refused by its name.
+//! Parses chat and text completion requests. Unsupported fields are rejected by name.
 
 use serde_json::Value;
 use starling_ids::TokenId;
-use starling_protocol::structured_output::Guide;
-use starling_protocol::sampling::Drawing;
+use starling_protocol::structured_output::StructuredOutput;
+use starling_protocol::sampling::SamplingDefaults;
 
 use crate::RequestLimits;
-use crate::limits::PRIORITY_MAX;
-use crate::limits::PRIORITY_MIN;
-use super::field_reader::Fields;
-use super::field_reader::integer_of;
-use super::field_reader::number_of;
-use super::field_reader::wrong;
+use crate::limits::MAX_PRIORITY;
+use crate::limits::MIN_PRIORITY;
+use super::field_reader::FieldReader;
+use super::field_reader::parse_integer;
+use super::field_reader::parse_number;
+use super::field_reader::type_error;
 use super::structured_output;
-use super::structured_output::Asked;
+use super::structured_output::StructuredOutputParam;
 use crate::openai::messages;
-use crate::openai::messages::short_string;
+use crate::openai::messages::take_bounded_string;
 use super::json_parser::JsonNode;
 use super::json_parser::ValueBudget;
 use super::json_parser::heap_bytes;
 use crate::openai::tools;
-use crate::openai::tools::Tools;
-use crate::openai::validate::CHOICES_MAX;
-use crate::openai::validate::LOGIT_BIAS_MAX;
-use crate::openai::validate::STOP_BYTES_MAX;
-use crate::openai::validate::STOP_TOKENS_MAX;
-use crate::openai::validate::STOPS_MAX;
-use crate::openai::validate::TOP_LOGPROBS_MAX;
-use crate::openai::validate::UNSUPPORTED;
-use crate::openai::validate::ValidateError;
+use crate::openai::tools::ToolParams;
+use crate::openai::validate::MAX_CHOICES;
+use crate::openai::validate::MAX_LOGIT_BIAS_ENTRIES;
+use crate::openai::validate::MAX_STOP_BYTES;
+use crate::openai::validate::MAX_STOP_TOKENS;
+use crate::openai::validate::MAX_STOP_STRINGS;
+use crate::openai::validate::MAX_TOP_LOGPROBS;
+use crate::openai::validate::UNSUPPORTED_FIELDS;
+use crate::openai::validate::ValidationError;
 
-/// Most tokens a budget may ask for; a model's context is smaller.
-const BUDGET_MAX: i64 = 100_000_000;
+/// Upper bound on token counts, larger than any model's context.
+const MAX_TOKEN_LIMIT: i64 = 100_000_000;
 
-/// A token budget and the field that set it.
+/// An output token limit and the field that set it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Budget {
+pub struct TokenLimit {
     /// At least 1.
     pub tokens: u32,
     /// `max_tokens` or `max_completion_tokens`.
     pub param: &'static str,
 }
 
-/// How a reply is sent.
+/// Whether a response is streamed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
+pub enum ResponseMode {
     /// One JSON document.
     Unary,
-    /// Server-sent events, closed by the usage when asked for.
+    /// Server-sent events.
     Stream {
-        /// Send the usage before the end.
+        /// Send a usage chunk before `[DONE]`.
         include_usage: bool,
     },
 }
 
-/// What both kinds of request share.
+/// Parameters common to chat and text completion requests.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Params {
-    /// As the client wrote it; not empty.
+pub struct CommonParams {
+    /// The requested model name; never empty.
     pub model: String,
-    /// `None`: the room that is left.
-    pub tokens_max: Option<Budget>,
-    /// No end before this many tokens.
-    pub tokens_min: u32,
-    /// What the client says of it; the rest is the model's own, or off.
-    pub drawing: Drawing,
+    /// `None` allows the remaining context.
+    pub max_tokens: Option<TokenLimit>,
+    /// Minimum number of output tokens.
+    pub min_tokens: u32,
+    /// Overrides of the model's sampling defaults.
+    pub sampling: SamplingDefaults,
     /// Chosen by the gateway when absent.
     pub seed: Option<u64>,
     /// -2 to 2.
@@ -73,39 +73,39 @@ pub struct Params {
     pub frequency_penalty: f32,
     /// Token and bias, -100 to 100.
     pub logit_bias: Vec<(TokenId, f32)>,
-    /// Texts that end an answer.
-    pub stops: Vec<String>,
-    /// Tokens that end an answer.
+    /// Strings that end generation.
+    pub stop_strings: Vec<String>,
+    /// Tokens that end generation.
     pub stop_token_ids: Vec<TokenId>,
-    /// Go on past the model's own end.
+    /// Continue past the EOS token.
     pub ignore_eos: bool,
-    /// Leave control tokens out of the text.
-    pub skip_special: bool,
-    /// Answers per prompt.
+    /// Omit special tokens from the output text.
+    pub skip_special_tokens: bool,
+    /// Choices per prompt (`n`).
     pub choices: u32,
-    /// Log-probabilities, and of how many likeliest tokens.
+    /// Number of top logprobs per token; `None` disables logprobs.
     pub logprobs: Option<u8>,
-    /// How to answer.
-    pub delivery: Delivery,
-    /// Requests of different salts share no cache.
+    /// Streaming or non-streaming.
+    pub response_mode: ResponseMode,
+    /// Requests with different salts share no cache entries.
     pub cache_salt: Option<String>,
-    /// How urgent it is; lower goes first.
+    /// Scheduling priority; lower values run first.
     pub priority: Option<i32>,
-    /// What each answer must look like.
-    pub guide: Option<Asked>,
+    /// Constraint on the output format.
+    pub structured_output: Option<StructuredOutputParam>,
 }
 
 /// `POST /v1/chat/completions`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ChatRequest {
-    /// The turns, as templates read them.
+    /// Messages, normalized for chat templates.
     pub messages: Vec<Value>,
-    /// What the model may call.
-    pub tools: Tools,
-    /// Further variables of the chat template, or null.
-    pub variables: Value,
-    /// The rest.
-    pub params: Params,
+    /// Tool definitions and tool choice.
+    pub tools: ToolParams,
+    /// The `chat_template_kwargs` object, or null.
+    pub template_kwargs: Value,
+    /// Sampling, stopping and streaming parameters.
+    pub params: CommonParams,
 }
 
 /// One prompt of a completions request.
@@ -120,76 +120,76 @@ pub enum PromptInput {
 /// `POST /v1/completions`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CompletionRequest {
-    /// One or more; the answers come in their order.
+    /// At least one prompt. Choices are returned in prompt order.
     pub prompts: Vec<PromptInput>,
-    /// Begin each answer with its prompt.
+    /// Prepend the prompt to each choice.
     pub echo: bool,
-    /// The rest.
-    pub params: Params,
+    /// Sampling, stopping and streaming parameters.
+    pub params: CommonParams,
 }
 
-impl Params {
+impl CommonParams {
     /// Estimates the memory held while the choices for one prompt of `prompt_tokens` are generated.
     #[must_use]
     pub fn generation_bytes(&self, prompt_tokens: usize) -> usize {
         /// Detokenizer and stream state.
         const CHOICE_BYTES: usize = 2 << 10;
-        let guide = match self.guide.as_ref().map(|asked| &asked.guide) {
-            None | Some(Guide::Object) => 0,
-            Some(Guide::Schema(text) | Guide::Regex(text) | Guide::Grammar(text)) => text.len(),
-            Some(Guide::Choice(texts)) => texts.iter().map(|text| size_of::<String>() + text.len()).sum(),
+        let grammar_bytes = match self.structured_output.as_ref().map(|requested| &requested.constraint) {
+            None | Some(StructuredOutput::Object) => 0,
+            Some(StructuredOutput::Schema(text) | StructuredOutput::Regex(text) | StructuredOutput::Grammar(text)) => text.len(),
+            Some(StructuredOutput::Choice(texts)) => texts.iter().map(|text| size_of::<String>() + text.len()).sum(),
         };
         let choices = self.choices as usize * CHOICE_BYTES;
-        prompt_tokens * size_of::<TokenId>() + size_of_val(self.logit_bias.as_slice()) + guide + choices
+        prompt_tokens * size_of::<TokenId>() + size_of_val(self.logit_bias.as_slice()) + grammar_bytes + choices
     }
 }
 
 /// A generation request parsed from a JSON body.
 pub trait ParsedRequest: Sized {
     /// Parses and validates a request body.
-    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError>;
+    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError>;
 
     /// Returns the approximate heap usage in bytes.
     fn heap_bytes(&self) -> usize;
 
     /// Returns the parameters common to all generation endpoints.
-    fn params_mut(&mut self) -> &mut Params;
+    fn params_mut(&mut self) -> &mut CommonParams;
 }
 
 impl ParsedRequest for ChatRequest {
-    fn params_mut(&mut self) -> &mut Params {
+    fn params_mut(&mut self) -> &mut CommonParams {
         &mut self.params
     }
 
     fn heap_bytes(&self) -> usize {
-        self.messages.iter().map(heap_bytes).sum::<usize>() + self.tools.heap_bytes() + heap_bytes(&self.variables)
+        self.messages.iter().map(heap_bytes).sum::<usize>() + self.tools.heap_bytes() + heap_bytes(&self.template_kwargs)
     }
 
-    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
-        let values = ValueBudget::new(limits.json_values_max);
-        let mut fields = Fields::parse(body, &values)?;
-        let model = model(&mut fields)?;
-        let turns = messages::read(fields.take("messages"), limits.messages_max, &values)?;
-        let budget = budget(&mut fields, "max_tokens")?;
-        // The newer name wins when both are there.
-        let budget = self::budget(&mut fields, "max_completion_tokens")?.or(budget);
-        let wanted = fields.boolean("logprobs")?.unwrap_or(false);
-        let top = fields.integer("top_logprobs", 0, TOP_LOGPROBS_MAX as i64)?;
-        if top.is_some() && !wanted {
-            return Err(ValidateError::value("top_logprobs", "needs `logprobs` to be true"));
+    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
+        let value_budget = ValueBudget::new(limits.max_json_values);
+        let mut fields = FieldReader::parse(body, &value_budget)?;
+        let model = parse_model(&mut fields)?;
+        let messages = messages::parse_messages(fields.take("messages"), limits.max_messages, &value_budget)?;
+        let token_limit = parse_token_limit(&mut fields, "max_tokens")?;
+        // `max_completion_tokens` takes precedence.
+        let token_limit = self::parse_token_limit(&mut fields, "max_completion_tokens")?.or(token_limit);
+        let logprobs_enabled = fields.boolean("logprobs")?.unwrap_or(false);
+        let top_logprobs = fields.integer("top_logprobs", 0, MAX_TOP_LOGPROBS as i64)?;
+        if top_logprobs.is_some() && !logprobs_enabled {
+            return Err(ValidationError::invalid_value("top_logprobs", "needs `logprobs` to be true"));
         }
-        let logprobs = wanted.then_some(top.unwrap_or(0) as u8);
-        chat_only(&mut fields)?;
-        let tools = tools::read(&mut fields, limits.tools_max)?;
-        let variables = variables(&mut fields)?;
-        let params = shared(&mut fields, model, budget, logprobs)?;
-        fields.finish(UNSUPPORTED)?;
-        Ok(Self { messages: turns, tools, variables, params })
+        let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
+        check_default_only_fields(&mut fields)?;
+        let tools = tools::parse_tools(&mut fields, limits.max_tools)?;
+        let template_kwargs = parse_template_kwargs(&mut fields)?;
+        let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
+        fields.finish(UNSUPPORTED_FIELDS)?;
+        Ok(Self { messages, tools, template_kwargs, params })
     }
 }
 
 impl ParsedRequest for CompletionRequest {
-    fn params_mut(&mut self) -> &mut Params {
+    fn params_mut(&mut self) -> &mut CommonParams {
         &mut self.params
     }
 
@@ -201,224 +201,224 @@ impl ParsedRequest for CompletionRequest {
         self.prompts.iter().map(bytes).sum()
     }
 
-    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
-        let values = ValueBudget::new(limits.json_values_max);
-        let mut fields = Fields::parse(body, &values)?;
-        let model = model(&mut fields)?;
-        let prompts = prompts(fields.prompt(), limits.prompts_max)?;
-        let budget = budget(&mut fields, "max_tokens")?;
-        let logprobs = fields.integer("logprobs", 0, TOP_LOGPROBS_MAX as i64)?.map(|count| count as u8);
+    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
+        let value_budget = ValueBudget::new(limits.max_json_values);
+        let mut fields = FieldReader::parse(body, &value_budget)?;
+        let model = parse_model(&mut fields)?;
+        let prompts = parse_prompts(fields.prompt(), limits.max_prompts)?;
+        let token_limit = parse_token_limit(&mut fields, "max_tokens")?;
+        let logprobs = fields.integer("logprobs", 0, MAX_TOP_LOGPROBS as i64)?.map(|count| count as u8);
         let echo = fields.boolean("echo")?.unwrap_or(false);
         if echo && logprobs.is_some() {
-            return Err(ValidateError::value("echo", "cannot be combined with `logprobs` on this server"));
+            return Err(ValidationError::invalid_value("echo", "cannot be combined with `logprobs` on this server"));
         }
-        let params = shared(&mut fields, model, budget, logprobs)?;
-        if prompts.len() * params.choices as usize > limits.choices_max {
-            return Err(ValidateError::value(
+        let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
+        if prompts.len() * params.choices as usize > limits.max_choices {
+            return Err(ValidationError::invalid_value(
                 "n",
-                format!("asks for more than {} choices over all prompts (--max-choices)", limits.choices_max),
+                format!("results in more than {} choices over all prompts (--max-choices)", limits.max_choices),
             ));
         }
-        fields.finish(UNSUPPORTED)?;
+        fields.finish(UNSUPPORTED_FIELDS)?;
         Ok(Self { prompts, echo, params })
     }
 }
 
-fn model(fields: &mut Fields) -> Result<String, ValidateError> {
+fn parse_model(fields: &mut FieldReader) -> Result<String, ValidationError> {
     match fields.string("model")? {
-        None => Err(ValidateError::Missing("model".into())),
-        Some(name) if name.is_empty() => Err(ValidateError::value("model", "must not be empty")),
+        None => Err(ValidationError::Missing("model".into())),
+        Some(name) if name.is_empty() => Err(ValidationError::invalid_value("model", "must not be empty")),
         Some(name) => Ok(name),
     }
 }
 
-fn budget(fields: &mut Fields, param: &'static str) -> Result<Option<Budget>, ValidateError> {
-    let tokens = fields.integer(param, 1, BUDGET_MAX)?;
-    Ok(tokens.map(|tokens| Budget { tokens: tokens as u32, param }))
+fn parse_token_limit(fields: &mut FieldReader, param: &'static str) -> Result<Option<TokenLimit>, ValidationError> {
+    let tokens = fields.integer(param, 1, MAX_TOKEN_LIMIT)?;
+    Ok(tokens.map(|tokens| TokenLimit { tokens: tokens as u32, param }))
 }
 
-/// `chat_template_kwargs`, such as `enable_thinking`. What the rest of the request says cannot be said again here.
-fn variables(fields: &mut Fields) -> Result<Value, ValidateError> {
+/// Parses `chat_template_kwargs`, which must not override variables set by the server.
+fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, ValidationError> {
     const FIELD: &str = "chat_template_kwargs";
-    let taken = ["messages", "tools", "documents", "add_generation_prompt", "bos_token", "eos_token", "unix_s_now"];
+    let reserved = ["messages", "tools", "documents", "add_generation_prompt", "bos_token", "eos_token", "unix_s_now"];
     match fields.take(FIELD) {
         None => Ok(Value::Null),
-        Some(Value::Object(map)) => match map.keys().find(|key| taken.contains(&key.as_str())) {
+        Some(Value::Object(map)) => match map.keys().find(|key| reserved.contains(&key.as_str())) {
             None => Ok(Value::Object(map)),
-            Some(key) => Err(ValidateError::value(format!("{FIELD}.{key}"), "is set by the server")),
+            Some(key) => Err(ValidationError::invalid_value(format!("{FIELD}.{key}"), "is set by the server")),
         },
-        Some(other) => Err(wrong(FIELD, "an object", &other)),
+        Some(other) => Err(type_error(FIELD, "an object", &other)),
     }
 }
 
-/// Fields whose one harmless value is accepted, and any other refused.
-fn chat_only(fields: &mut Fields) -> Result<(), ValidateError> {
-    let mut only = |field: &'static str, harmless: &dyn Fn(&Value) -> bool| match fields.take(field) {
+/// Accepts unsupported chat fields only with values that have no effect.
+fn check_default_only_fields(fields: &mut FieldReader) -> Result<(), ValidationError> {
+    let mut allow_only = |field: &'static str, is_default: &dyn Fn(&Value) -> bool| match fields.take(field) {
         None => Ok(()),
-        Some(value) if harmless(&value) => Ok(()),
+        Some(value) if is_default(&value) => Ok(()),
         Some(_) => {
-            let hint = UNSUPPORTED.iter().find(|(name, _)| *name == field).map_or("", |(_, hint)| hint);
-            Err(ValidateError::Unsupported { param: field.into(), hint })
+            let hint = UNSUPPORTED_FIELDS.iter().find(|(name, _)| *name == field).map_or("", |(_, hint)| hint);
+            Err(ValidationError::Unsupported { param: field.into(), hint })
         }
     };
-    only("functions", &|value| value.as_array().is_some_and(Vec::is_empty))?;
-    only("function_call", &|value| value == "none")?;
-    only("modalities", &|value| *value == serde_json::json!(["text"]))?;
-    only("store", &|value| *value == Value::Bool(false))?;
-    only("service_tier", &|value| value == "auto" || value == "default")
+    allow_only("functions", &|value| value.as_array().is_some_and(Vec::is_empty))?;
+    allow_only("function_call", &|value| value == "none")?;
+    allow_only("modalities", &|value| *value == serde_json::json!(["text"]))?;
+    allow_only("store", &|value| *value == Value::Bool(false))?;
+    allow_only("service_tier", &|value| value == "auto" || value == "default")
 }
 
-fn shared(
-    fields: &mut Fields,
+fn parse_common_params(
+    fields: &mut FieldReader,
     model: String,
-    tokens_max: Option<Budget>,
+    max_tokens: Option<TokenLimit>,
     logprobs: Option<u8>,
-) -> Result<Params, ValidateError> {
-    identities(fields)?;
-    let best_of = fields.integer("best_of", 1, i64::from(CHOICES_MAX))?;
-    let choices = fields.integer("n", 1, i64::from(CHOICES_MAX))?.unwrap_or(1);
+) -> Result<CommonParams, ValidationError> {
+    check_metadata_fields(fields)?;
+    let best_of = fields.integer("best_of", 1, i64::from(MAX_CHOICES))?;
+    let choices = fields.integer("n", 1, i64::from(MAX_CHOICES))?.unwrap_or(1);
     if best_of.is_some_and(|count| count != choices) {
-        return Err(ValidateError::Unsupported { param: "best_of".into(), hint: ": only the value of `n` is" });
+        return Err(ValidationError::Unsupported { param: "best_of".into(), hint: " unless it equals `n`" });
     }
-    Ok(Params {
+    Ok(CommonParams {
         model,
-        tokens_max,
-        tokens_min: fields.integer("min_tokens", 0, BUDGET_MAX)?.unwrap_or(0) as u32,
-        drawing: Drawing {
+        max_tokens,
+        min_tokens: fields.integer("min_tokens", 0, MAX_TOKEN_LIMIT)?.unwrap_or(0) as u32,
+        sampling: SamplingDefaults {
             temperature: fields.number("temperature", 0.0, 2.0)?,
             top_p: fields.positive("top_p", 1.0)?,
-            // -1 is another server's word for off.
-            top_k: fields.integer("top_k", -1, BUDGET_MAX)?.map(|count| count.max(0) as u32),
+            // vLLM clients send -1 to disable top-k.
+            top_k: fields.integer("top_k", -1, MAX_TOKEN_LIMIT)?.map(|count| count.max(0) as u32),
             min_p: fields.number("min_p", 0.0, 1.0)?,
             repetition_penalty: fields.positive("repetition_penalty", 2.0)?,
         },
         seed: fields.integer("seed", i64::MIN, i64::MAX)?.map(i64::cast_unsigned),
         presence_penalty: fields.number("presence_penalty", -2.0, 2.0)?.unwrap_or(0.0),
         frequency_penalty: fields.number("frequency_penalty", -2.0, 2.0)?.unwrap_or(0.0),
-        logit_bias: logit_bias(fields)?,
-        stops: stops(fields)?,
-        stop_token_ids: token_list(fields, "stop_token_ids", STOP_TOKENS_MAX)?,
+        logit_bias: parse_logit_bias(fields)?,
+        stop_strings: parse_stop_strings(fields)?,
+        stop_token_ids: take_token_ids(fields, "stop_token_ids", MAX_STOP_TOKENS)?,
         ignore_eos: fields.boolean("ignore_eos")?.unwrap_or(false),
-        skip_special: fields.boolean("skip_special_tokens")?.unwrap_or(true),
+        skip_special_tokens: fields.boolean("skip_special_tokens")?.unwrap_or(true),
         choices: choices as u32,
         logprobs,
-        delivery: delivery(fields)?,
-        cache_salt: short_string(fields, "cache_salt")?,
-        priority: fields.integer("priority", i64::from(PRIORITY_MIN), i64::from(PRIORITY_MAX))?.map(|p| p as i32),
-        guide: structured_output::read(fields)?,
+        response_mode: parse_response_mode(fields)?,
+        cache_salt: take_bounded_string(fields, "cache_salt")?,
+        priority: fields.integer("priority", i64::from(MIN_PRIORITY), i64::from(MAX_PRIORITY))?.map(|p| p as i32),
+        structured_output: structured_output::parse(fields)?,
     })
 }
 
-/// Fields that say who asks. They are checked and have no bearing on the answer; prefixes are cached
-/// whether or not a cache key is given.
-fn identities(fields: &mut Fields) -> Result<(), ValidateError> {
+/// Type-checks fields that do not affect the output. Prefix caching does not depend on
+/// `prompt_cache_key`.
+fn check_metadata_fields(fields: &mut FieldReader) -> Result<(), ValidationError> {
     for field in ["user", "safety_identifier", "prompt_cache_key"] {
         fields.string(field)?;
     }
     match fields.take("metadata") {
         None | Some(Value::Object(_)) => Ok(()),
-        Some(other) => Err(wrong("metadata", "an object", &other)),
+        Some(other) => Err(type_error("metadata", "an object", &other)),
     }
 }
 
-fn delivery(fields: &mut Fields) -> Result<Delivery, ValidateError> {
+fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, ValidationError> {
     let stream = fields.boolean("stream")?.unwrap_or(false);
     let Some(mut options) = fields.object("stream_options")? else {
-        return Ok(if stream { Delivery::Stream { include_usage: false } } else { Delivery::Unary });
+        return Ok(if stream { ResponseMode::Stream { include_usage: false } } else { ResponseMode::Unary });
     };
     if !stream {
-        return Err(ValidateError::value("stream_options", "needs `stream` to be true"));
+        return Err(ValidationError::invalid_value("stream_options", "needs `stream` to be true"));
     }
     let include_usage = options.boolean("include_usage")?.unwrap_or(false);
-    // Padding against traffic analysis is not sent; asking for none is what there is.
+    // Padding against traffic analysis is not implemented.
     if options.boolean("include_obfuscation")? == Some(true) {
-        return Err(ValidateError::Unsupported {
+        return Err(ValidationError::Unsupported {
             param: "stream_options.include_obfuscation".into(),
-            hint: ": only false is",
+            hint: " unless it is false",
         });
     }
     options.finish(&[("continuous_usage_stats", "")])?;
-    Ok(Delivery::Stream { include_usage })
+    Ok(ResponseMode::Stream { include_usage })
 }
 
-fn stops(fields: &mut Fields) -> Result<Vec<String>, ValidateError> {
+fn parse_stop_strings(fields: &mut FieldReader) -> Result<Vec<String>, ValidationError> {
     let items = match fields.take("stop") {
         None => return Ok(Vec::new()),
         Some(text @ Value::String(_)) => vec![text],
         Some(Value::Array(items)) => items,
-        Some(other) => return Err(wrong("stop", "a string or a list of strings", &other)),
+        Some(other) => return Err(type_error("stop", "a string or a list of strings", &other)),
     };
-    if items.len() > STOPS_MAX {
-        return Err(ValidateError::value("stop", format!("may hold at most {STOPS_MAX} strings, not {}", items.len())));
+    if items.len() > MAX_STOP_STRINGS {
+        return Err(ValidationError::invalid_value("stop", format!("may contain at most {MAX_STOP_STRINGS} strings, not {}", items.len())));
     }
-    let one = |(index, item): (usize, Value)| match item {
-        Value::String(text) if (1..=STOP_BYTES_MAX).contains(&text.len()) => Ok(text),
+    let parse_entry = |(index, item): (usize, Value)| match item {
+        Value::String(text) if (1..=MAX_STOP_BYTES).contains(&text.len()) => Ok(text),
         Value::String(text) => {
-            let rule = format!("strings must have 1 to {STOP_BYTES_MAX} bytes, not {}", text.len());
-            Err(ValidateError::value("stop", rule))
+            let rule = format!("strings must have 1 to {MAX_STOP_BYTES} bytes, not {}", text.len());
+            Err(ValidationError::invalid_value("stop", rule))
         }
-        other => Err(wrong(&format!("stop[{index}]"), "a string", &other)),
+        other => Err(type_error(&format!("stop[{index}]"), "a string", &other)),
     };
-    items.into_iter().enumerate().map(one).collect()
+    items.into_iter().enumerate().map(parse_entry).collect()
 }
 
-fn logit_bias(fields: &mut Fields) -> Result<Vec<(TokenId, f32)>, ValidateError> {
+fn parse_logit_bias(fields: &mut FieldReader) -> Result<Vec<(TokenId, f32)>, ValidationError> {
     let map = match fields.take("logit_bias") {
         None => return Ok(Vec::new()),
         Some(Value::Object(map)) => map,
-        Some(other) => return Err(wrong("logit_bias", "an object of token ids and biases", &other)),
+        Some(other) => return Err(type_error("logit_bias", "an object of token ids and biases", &other)),
     };
-    if map.len() > LOGIT_BIAS_MAX {
-        return Err(ValidateError::value("logit_bias", format!("may hold at most {LOGIT_BIAS_MAX} tokens")));
+    if map.len() > MAX_LOGIT_BIAS_ENTRIES {
+        return Err(ValidationError::invalid_value("logit_bias", format!("may contain at most {MAX_LOGIT_BIAS_ENTRIES} tokens")));
     }
-    let one = |(key, value): (&String, &Value)| {
+    let parse_entry = |(key, value): (&String, &Value)| {
         let id = key.parse::<TokenId>().map_err(|_| {
-            let shown: String = key.chars().take(40).collect();
-            ValidateError::value("logit_bias", format!("keys must be token ids, not {shown:?}"))
+            let truncated: String = key.chars().take(40).collect();
+            ValidationError::invalid_value("logit_bias", format!("keys must be token ids, not {truncated:?}"))
         })?;
-        Ok((id, number_of("logit_bias", value, -100.0, 100.0)?))
+        Ok((id, parse_number("logit_bias", value, -100.0, 100.0)?))
     };
-    map.iter().map(one).collect()
+    map.iter().map(parse_entry).collect()
 }
 
-fn token_list(fields: &mut Fields, field: &str, max: usize) -> Result<Vec<TokenId>, ValidateError> {
+fn take_token_ids(fields: &mut FieldReader, field: &str, max: usize) -> Result<Vec<TokenId>, ValidationError> {
     let items = fields.list(field)?.unwrap_or_default();
     if items.len() > max {
-        return Err(ValidateError::value(field, format!("may hold at most {max} tokens, not {}", items.len())));
+        return Err(ValidationError::invalid_value(field, format!("may contain at most {max} tokens, not {}", items.len())));
     }
-    tokens(field, &items)
+    parse_token_ids(field, &items)
 }
 
-fn tokens(param: &str, items: &[Value]) -> Result<Vec<TokenId>, ValidateError> {
-    items.iter().map(|item| integer_of(param, item, 0, i64::from(u32::MAX)).map(|id| id as TokenId)).collect()
+fn parse_token_ids(param: &str, items: &[Value]) -> Result<Vec<TokenId>, ValidationError> {
+    items.iter().map(|item| parse_integer(param, item, 0, i64::from(u32::MAX)).map(|id| id as TokenId)).collect()
 }
 
-fn prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidateError> {
+fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidationError> {
     match node {
-        None => Err(ValidateError::Missing("prompt".into())),
+        None => Err(ValidationError::Missing("prompt".into())),
         Some(JsonNode::Value(other)) if !other.is_string() => {
-            Err(wrong("prompt", "a string, a list of strings, or token ids", &other))
+            Err(type_error("prompt", "a string, a list of strings, or token ids", &other))
         }
         Some(JsonNode::List { ids, rest })
             if ids.is_empty() && !matches!(rest.first(), None | Some(JsonNode::Value(Value::Number(_)))) =>
         {
             if rest.len() > max {
-                return Err(ValidateError::value("prompt", format!("may hold at most {max} prompts (--max-prompts)")));
+                return Err(ValidationError::invalid_value("prompt", format!("may contain at most {max} prompts (--max-prompts)")));
             }
-            rest.into_iter().enumerate().map(|(index, node)| prompt(&format!("prompt[{index}]"), node)).collect()
+            rest.into_iter().enumerate().map(|(index, node)| parse_prompt(&format!("prompt[{index}]"), node)).collect()
         }
-        Some(single) => Ok(vec![prompt("prompt", single)?]),
+        Some(single) => Ok(vec![parse_prompt("prompt", single)?]),
     }
 }
 
-fn prompt(param: &str, node: JsonNode) -> Result<PromptInput, ValidateError> {
+fn parse_prompt(param: &str, node: JsonNode) -> Result<PromptInput, ValidationError> {
     match node {
         JsonNode::Value(Value::String(text)) => Ok(PromptInput::Text(text)),
-        JsonNode::Value(other) => Err(wrong(param, "a string or a list of token ids", &other)),
+        JsonNode::Value(other) => Err(type_error(param, "a string or a list of token ids", &other)),
         JsonNode::List { mut ids, rest } => {
-            ids.extend(tokens(param, &rest.into_iter().map(JsonNode::into_value).collect::<Vec<_>>())?);
+            ids.extend(parse_token_ids(param, &rest.into_iter().map(JsonNode::into_value).collect::<Vec<_>>())?);
             if ids.is_empty() {
-                return Err(ValidateError::value(param, "must not be an empty list"));
+                return Err(ValidationError::invalid_value(param, "must not be an empty list"));
             }
             Ok(PromptInput::Tokens(ids))
         }

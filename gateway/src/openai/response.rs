@@ -1,6 +1,6 @@
-//! Replies and stream events, written into a buffer.
+//! Serializes completion responses and SSE chunks.
 //!
-//! A stream's events differ in a few bytes; the rest is made once per stream ([`ReplyWriter::new`]).
+//! The prefix shared by all chunks of a stream is serialized once, in [`ResponseWriter::new`].
 
 use std::sync::Arc;
 
@@ -12,236 +12,238 @@ use starling_protocol::sampling::SampledToken;
 use starling_protocol::sampling::TokenLogprob;
 
 use super::json_writer;
-use crate::postprocess::Answer;
-use crate::postprocess::Decoding;
-use crate::postprocess::Finish;
-use crate::postprocess::Piece;
-use crate::postprocess::TokenEntry;
-use crate::postprocess::Transcript;
+use crate::postprocess::ChoiceOutput;
+use crate::postprocess::TokenDecoder;
+use crate::postprocess::ChoiceFinishReason;
+use crate::postprocess::ChoiceDelta;
+use crate::postprocess::LogprobEntry;
+use crate::postprocess::AggregatedOutput;
 use crate::postprocess::Usage;
 
-/// Which of the two shapes.
+/// The response object type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub enum CompletionKind {
     /// `chat.completion`.
     Chat,
     /// `text_completion`.
     Text,
 }
 
-/// What a reply says about itself.
+/// Per-request inputs of response serialization.
 #[derive(Debug, Clone)]
-pub struct ReplyHead {
-    /// The request; the reply's id is made of it.
-    pub request: RequestId,
-    /// Seconds since 1970.
+pub struct ResponseMetadata {
+    /// Forms the response's `id`.
+    pub request_id: RequestId,
+    /// Unix time in seconds.
     pub created_s: u64,
-    /// The model, as served.
+    /// The served model name.
     pub model: String,
-    /// Chat or raw.
-    pub shape: Shape,
-    /// Log-probabilities were asked for.
+    /// Chat or text completion.
+    pub kind: CompletionKind,
+    /// Whether logprobs were requested.
     pub logprobs: bool,
-    /// Names the tokens of log-probabilities.
-    pub decoding: Arc<Decoding>,
-    /// The ids of tool calls are made of it.
-    pub call_seed: u64,
+    /// Decodes the tokens in logprob entries.
+    pub decoder: Arc<TokenDecoder>,
+    /// Random seed for tool call IDs.
+    pub tool_call_id_seed: u64,
 }
 
-/// Writes one reply, whole or as events.
+/// Serializes one response, as a JSON document or as SSE chunks.
 #[derive(Debug)]
-pub struct ReplyWriter {
-    head: ReplyHead,
-    /// From `{"id":` to `"choices":[`, for an event.
-    event_head: Bytes,
-    /// From `]` to the end of an event with choices.
-    event_tail: &'static [u8],
-    /// Choices whose role was told.
-    opened: Vec<bool>,
+pub struct ResponseWriter {
+    metadata: ResponseMetadata,
+    /// Everything up to and including `"choices":[`.
+    chunk_prefix: Bytes,
+    /// Everything after the last field of a choice.
+    chunk_suffix: &'static [u8],
+    /// Indexed by choice.
+    role_sent: Vec<bool>,
 }
 
-impl ReplyWriter {
-    /// The writer of one reply with `choices` answers. With `usage_follows`, events say that their usage is null.
+impl ResponseWriter {
+    /// Creates a writer. With `include_usage`, content chunks carry `"usage":null`.
     #[must_use]
-    pub fn new(head: ReplyHead, choices: usize, usage_follows: bool) -> Self {
-        let mut event_head = BytesMut::with_capacity(192);
-        event_head.extend_from_slice(b"data: ");
-        let object = match head.shape {
-            Shape::Chat => "chat.completion.chunk",
-            Shape::Text => "text_completion",
+    pub fn new(metadata: ResponseMetadata, choices: usize, include_usage: bool) -> Self {
+        let mut chunk_prefix = BytesMut::with_capacity(192);
+        chunk_prefix.extend_from_slice(b"data: ");
+        let object = match metadata.kind {
+            CompletionKind::Chat => "chat.completion.chunk",
+            CompletionKind::Text => "text_completion",
         };
-        write_head(&mut event_head, &head, object);
-        let event_tail: &[u8] = if usage_follows { b"}],\"usage\":null}\n\n" } else { b"}]}\n\n" };
-        Self { head, event_head: event_head.freeze(), event_tail, opened: vec![false; choices] }
+        write_prefix(&mut chunk_prefix, &metadata, object);
+        let chunk_suffix: &[u8] = if include_usage { b"}],\"usage\":null}\n\n" } else { b"}]}\n\n" };
+        Self { metadata, chunk_prefix: chunk_prefix.freeze(), chunk_suffix, role_sent: vec![false; choices] }
     }
 
-    /// The events of one piece of one answer: the role when it is the first, the text, the end.
-    pub fn piece(&mut self, out: &mut BytesMut, choice: u32, piece: &Piece) {
-        if let Some(opened) = self.opened.get_mut(choice as usize)
-            && !*opened
+    /// Writes the chunks of one delta: the role (once per choice), the content and the finish
+    /// reason.
+    pub fn write_delta(
+        &mut self, out: &mut BytesMut, choice: u32, delta: &ChoiceDelta) {
+        if let Some(role_sent) = self.role_sent.get_mut(choice as usize)
+            && !*role_sent
         {
-            *opened = true;
-            if self.head.shape == Shape::Chat {
-                self.event(out, choice, None, |out| {
+            *role_sent = true;
+            if self.metadata.kind == CompletionKind::Chat {
+                self.write_chunk(out, choice, None, |out| {
                     out.extend_from_slice(br#""delta":{"role":"assistant","content":""},"logprobs":null"#)
                 });
             }
         }
-        // Log-probabilities go with the first event of a piece, whatever part of the answer its tokens are.
-        let mut entries = Some(piece.entries.as_slice());
-        if !piece.reasoning.is_empty() {
-            let thought = |out: &mut BytesMut| {
+        // Logprobs go into the delta's first chunk, whether it holds reasoning, text or a tool
+        // call.
+        let mut entries = Some(delta.logprobs.as_slice());
+        if !delta.reasoning.is_empty() {
+            let write_reasoning = |out: &mut BytesMut| {
                 out.extend_from_slice(br#""delta":{"reasoning_content":"#);
-                json_writer::string(out, &piece.reasoning);
+                json_writer::write_string(out, &delta.reasoning);
                 out.extend_from_slice(b"}");
             };
-            self.part(out, choice, entries.take(), thought);
+            self.write_content_chunk(out, choice, entries.take(), write_reasoning);
         }
-        let only_entries = piece.reasoning.is_empty() && piece.calls.is_empty() && !piece.entries.is_empty();
-        if !piece.text.is_empty() || only_entries {
-            self.part(out, choice, entries.take(), |out| self.delta(out, &piece.text));
+        let only_logprobs = delta.reasoning.is_empty() && delta.tool_calls.is_empty() && !delta.logprobs.is_empty();
+        if !delta.text.is_empty() || only_logprobs {
+            self.write_content_chunk(out, choice, entries.take(), |out| self.write_text(out, &delta.text));
         }
-        for call in &piece.calls {
+        for call in &delta.tool_calls {
             if let Some(name) = &call.name {
                 let id = self.call_id(choice, call.index);
-                self.part(out, choice, entries.take(), |out| {
-                    call_delta(out, call.index, Some((id.as_str(), name.as_str())), "")
+                self.write_content_chunk(out, choice, entries.take(), |out| {
+                    write_call_delta(out, call.index, Some((id.as_str(), name.as_str())), "")
                 });
             }
             if !call.arguments.is_empty() {
-                self.part(out, choice, entries.take(), |out| call_delta(out, call.index, None, &call.arguments));
+                self.write_content_chunk(out, choice, entries.take(), |out| write_call_delta(out, call.index, None, &call.arguments));
             }
         }
-        if let Some(finish) = piece.finish {
-            self.event(out, choice, Some(finish), |out| match self.head.shape {
-                Shape::Chat => out.extend_from_slice(br#""delta":{},"logprobs":null"#),
-                Shape::Text => out.extend_from_slice(br#""text":"","logprobs":null"#),
+        if let Some(finish) = delta.finish_reason {
+            self.write_chunk(out, choice, Some(finish), |out| match self.metadata.kind {
+                CompletionKind::Chat => out.extend_from_slice(br#""delta":{},"logprobs":null"#),
+                CompletionKind::Text => out.extend_from_slice(br#""text":"","logprobs":null"#),
             });
         }
     }
 
-    /// The event that carries the usage.
-    pub fn usage_event(&self, out: &mut BytesMut, usage: &Usage) {
-        out.extend_from_slice(&self.event_head);
+    /// Writes the final chunk, which has usage and no choices.
+    pub fn write_usage_chunk(&self, out: &mut BytesMut, usage: &Usage) {
+        out.extend_from_slice(&self.chunk_prefix);
         out.extend_from_slice(b"],\"usage\":");
         write_usage(out, usage);
         out.extend_from_slice(b"}\n\n");
     }
 
-    /// The whole reply.
-    pub fn unary(&self, out: &mut BytesMut, transcript: &Transcript, usage: &Usage) {
-        let object = match self.head.shape {
-            Shape::Chat => "chat.completion",
-            Shape::Text => "text_completion",
+    /// Writes a non-streaming response.
+    pub fn write_response(&self, out: &mut BytesMut, aggregated: &AggregatedOutput, usage: &Usage) {
+        let object = match self.metadata.kind {
+            CompletionKind::Chat => "chat.completion",
+            CompletionKind::Text => "text_completion",
         };
-        write_head(out, &self.head, object);
-        for (index, answer) in transcript.answers.iter().enumerate() {
+        write_prefix(out, &self.metadata, object);
+        for (index, output) in aggregated.outputs.iter().enumerate() {
             if index > 0 {
                 out.extend_from_slice(b",");
             }
-            self.choice(out, index as u64, answer);
+            self.write_choice(out, index as u64, output);
         }
         out.extend_from_slice(b"],\"usage\":");
         write_usage(out, usage);
         out.extend_from_slice(b"}");
     }
 
-    fn choice(&self, out: &mut BytesMut, index: u64, answer: &Answer) {
+    fn write_choice(&self, out: &mut BytesMut, index: u64, output: &ChoiceOutput) {
         out.extend_from_slice(b"{\"index\":");
-        json_writer::integer(out, index);
-        match self.head.shape {
-            Shape::Chat => {
+        json_writer::write_integer(out, index);
+        match self.metadata.kind {
+            CompletionKind::Chat => {
                 out.extend_from_slice(br#","message":{"role":"assistant","content":"#);
-                if answer.text.is_empty() && !(answer.calls.is_empty() && answer.reasoning.is_empty()) {
+                if output.text.is_empty() && !(output.tool_calls.is_empty() && output.reasoning.is_empty()) {
                     out.extend_from_slice(b"null");
                 } else {
-                    json_writer::string(out, &answer.text);
+                    json_writer::write_string(out, &output.text);
                 }
                 out.extend_from_slice(b",\"refusal\":null");
-                if !answer.reasoning.is_empty() {
+                if !output.reasoning.is_empty() {
                     out.extend_from_slice(b",\"reasoning_content\":");
-                    json_writer::string(out, &answer.reasoning);
+                    json_writer::write_string(out, &output.reasoning);
                 }
-                if !answer.calls.is_empty() {
+                if !output.tool_calls.is_empty() {
                     out.extend_from_slice(b",\"tool_calls\":[");
-                    let numbered: Vec<_> = (0..).zip(&answer.calls).collect();
-                    separated(out, &numbered, |out, (number, call)| {
+                    let numbered: Vec<_> = (0..).zip(&output.tool_calls).collect();
+                    write_comma_separated(out, &numbered, |out, (number, call)| {
                         write_call(out, &self.call_id(index as u32, *number), &call.name, &call.arguments);
                     });
                     out.extend_from_slice(b"]");
                 }
                 out.extend_from_slice(b"}");
             }
-            Shape::Text => {
+            CompletionKind::Text => {
                 out.extend_from_slice(b",\"text\":");
-                json_writer::string(out, &answer.text);
+                json_writer::write_string(out, &output.text);
             }
         }
         out.extend_from_slice(b",\"logprobs\":");
-        self.logprobs(out, &answer.entries);
-        write_finish(out, answer.finish);
+        self.write_logprobs(out, &output.logprobs);
+        write_finish_reason(out, output.finish_reason);
         out.extend_from_slice(b"}");
     }
 
-    fn event(&self, out: &mut BytesMut, choice: u32, finish: Option<Finish>, body: impl FnOnce(&mut BytesMut)) {
-        out.reserve(self.event_head.len() + 160);
-        out.extend_from_slice(&self.event_head);
+    fn write_chunk(&self, out: &mut BytesMut, choice: u32, finish: Option<ChoiceFinishReason>, body: impl FnOnce(&mut BytesMut)) {
+        out.reserve(self.chunk_prefix.len() + 160);
+        out.extend_from_slice(&self.chunk_prefix);
         out.extend_from_slice(b"{\"index\":");
-        json_writer::integer(out, u64::from(choice));
+        json_writer::write_integer(out, u64::from(choice));
         out.extend_from_slice(b",");
         body(out);
-        write_finish(out, finish);
-        out.extend_from_slice(self.event_tail);
+        write_finish_reason(out, finish);
+        out.extend_from_slice(self.chunk_suffix);
     }
 
-    /// An event in the middle of an answer; only one of a piece has its log-probabilities.
-    fn part(&self, out: &mut BytesMut, choice: u32, entries: Option<&[TokenEntry]>, delta: impl FnOnce(&mut BytesMut)) {
-        self.event(out, choice, None, |out| {
+    fn write_content_chunk(&self, out: &mut BytesMut, choice: u32, entries: Option<&[LogprobEntry]>, delta: impl FnOnce(&mut BytesMut)) {
+        self.write_chunk(out, choice, None, |out| {
             delta(out);
             out.extend_from_slice(b",\"logprobs\":");
             match entries {
-                Some(entries) => self.logprobs(out, entries),
+                Some(entries) => self.write_logprobs(out, entries),
                 None => out.extend_from_slice(b"null"),
             }
         });
     }
 
-    /// Nine letters and digits: Mistral's templates take no other id, and everybody else takes any.
+    /// Returns nine alphanumeric characters, the only ID format that Mistral's templates accept.
     fn call_id(&self, choice: u32, call: u32) -> String {
         const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let number = self.head.call_seed.wrapping_add(u64::from(choice) << 16).wrapping_add(u64::from(call));
-        (0..9).map(|place| char::from(DIGITS[(number / 62u64.pow(place) % 62) as usize])).collect()
+        let number = self.metadata.tool_call_id_seed.wrapping_add(u64::from(choice) << 16).wrapping_add(u64::from(call));
+        (0..9).map(|exponent| char::from(DIGITS[(number / 62u64.pow(exponent) % 62) as usize])).collect()
     }
 
-    fn delta(&self, out: &mut BytesMut, text: &str) {
-        match self.head.shape {
-            Shape::Chat => {
+    fn write_text(&self, out: &mut BytesMut, text: &str) {
+        match self.metadata.kind {
+            CompletionKind::Chat => {
                 out.extend_from_slice(br#""delta":{"content":"#);
-                json_writer::string(out, text);
+                json_writer::write_string(out, text);
                 out.extend_from_slice(b"}");
             }
-            Shape::Text => {
+            CompletionKind::Text => {
                 out.extend_from_slice(br#""text":"#);
-                json_writer::string(out, text);
+                json_writer::write_string(out, text);
             }
         }
     }
 
-    fn logprobs(&self, out: &mut BytesMut, entries: &[TokenEntry]) {
-        match self.head.shape {
-            _ if !self.head.logprobs => out.extend_from_slice(b"null"),
-            Shape::Chat => self.chat_logprobs(out, entries),
-            Shape::Text => self.text_logprobs(out, entries),
+    fn write_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
+        match self.metadata.kind {
+            _ if !self.metadata.logprobs => out.extend_from_slice(b"null"),
+            CompletionKind::Chat => self.write_chat_logprobs(out, entries),
+            CompletionKind::Text => self.write_text_logprobs(out, entries),
         }
     }
 
-    fn chat_logprobs(&self, out: &mut BytesMut, entries: &[TokenEntry]) {
+    fn write_chat_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
         out.extend_from_slice(b"{\"content\":[");
-        separated(out, entries, |out, entry| {
-            self.token(out, entry.token.id, chosen(&entry.token));
+        write_comma_separated(out, entries, |out, entry| {
+            self.write_token_fields(out, entry.token.id, sampled_logprob(&entry.token));
             out.extend_from_slice(b",\"top_logprobs\":[");
-            separated(out, &entry.token.top, |out, top: &TokenLogprob| {
-                self.token(out, top.id, top.logprob);
+            write_comma_separated(out, &entry.token.top, |out, top: &TokenLogprob| {
+                self.write_token_fields(out, top.id, top.logprob);
                 out.extend_from_slice(b"}");
             });
             out.extend_from_slice(b"]}");
@@ -249,80 +251,82 @@ impl ReplyWriter {
         out.extend_from_slice(b"],\"refusal\":null}");
     }
 
-    /// A token's object, left open.
-    fn token(&self, out: &mut BytesMut, id: TokenId, value: f32) {
-        let bytes = self.head.decoding.token_bytes(id);
+    /// Writes a token's logprob object without the closing brace.
+    fn write_token_fields(&self, out: &mut BytesMut, id: TokenId, value: f32) {
+        let bytes = self.metadata.decoder.token_bytes(id);
         out.extend_from_slice(b"{\"token\":");
-        json_writer::string(out, &String::from_utf8_lossy(&bytes));
+        json_writer::write_string(out, &String::from_utf8_lossy(&bytes));
         out.extend_from_slice(b",\"logprob\":");
-        json_writer::logprob(out, value);
+        json_writer::write_logprob(out, value);
         out.extend_from_slice(b",\"bytes\":[");
-        separated(out, &bytes, |out, byte| json_writer::integer(out, u64::from(*byte)));
+        write_comma_separated(out, &bytes, |out, byte| json_writer::write_integer(out, u64::from(*byte)));
         out.extend_from_slice(b"]");
     }
 
-    /// The likeliest tokens, and the chosen one when it is not among them. A name appears once: the likeliest wins.
-    fn text_top(&self, out: &mut BytesMut, token: &SampledToken) {
+    /// Writes the top tokens plus the sampled one. Of tokens with the same text, the most likely is
+    /// kept.
+    fn write_text_top_logprobs(&self, out: &mut BytesMut, token: &SampledToken) {
         let mut names: Vec<(String, f32)> = Vec::with_capacity(token.top.len() + 1);
-        let own = (token.id, chosen(token));
-        for (id, logprob) in token.top.iter().map(|top| (top.id, top.logprob)).chain([own]) {
-            let name = self.text_name(id);
+        let sampled = (token.id, sampled_logprob(token));
+        for (id, logprob) in token.top.iter().map(|top| (top.id, top.logprob)).chain([sampled]) {
+            let name = self.token_text(id);
             if names.iter().all(|(other, _)| *other != name) {
                 names.push((name, logprob));
             }
         }
         out.extend_from_slice(b"{");
-        separated(out, &names, |out, (name, logprob)| {
-            json_writer::string(out, name);
+        write_comma_separated(out, &names, |out, (name, logprob)| {
+            json_writer::write_string(out, name);
             out.extend_from_slice(b":");
-            json_writer::logprob(out, *logprob);
+            json_writer::write_logprob(out, *logprob);
         });
         out.extend_from_slice(b"}");
     }
 
-    fn text_name(&self, id: TokenId) -> String {
-        String::from_utf8(self.head.decoding.token_bytes(id)).unwrap_or_else(|error| bytes_name(error.as_bytes()))
+    fn token_text(&self, id: TokenId) -> String {
+        String::from_utf8(self.metadata.decoder.token_bytes(id)).unwrap_or_else(|error| escape_bytes(error.as_bytes()))
     }
 
-    fn text_logprobs(&self, out: &mut BytesMut, entries: &[TokenEntry]) {
-        let name = |out: &mut BytesMut, id: TokenId| json_writer::string(out, &self.text_name(id));
+    fn write_text_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
+        let name = |out: &mut BytesMut, id: TokenId| json_writer::write_string(out, &self.token_text(id));
         out.extend_from_slice(b"{\"tokens\":[");
-        separated(out, entries, |out, entry| name(out, entry.token.id));
+        write_comma_separated(out, entries, |out, entry| name(out, entry.token.id));
         out.extend_from_slice(b"],\"token_logprobs\":[");
-        separated(out, entries, |out, entry| json_writer::logprob(out, chosen(&entry.token)));
+        write_comma_separated(out, entries, |out, entry| json_writer::write_logprob(out, sampled_logprob(&entry.token)));
         out.extend_from_slice(b"],\"top_logprobs\":[");
-        separated(out, entries, |out, entry| {
-            self.text_top(out, &entry.token);
+        write_comma_separated(out, entries, |out, entry| {
+            self.write_text_top_logprobs(out, &entry.token);
         });
         out.extend_from_slice(b"],\"text_offset\":[");
-        separated(out, entries, |out, entry| json_writer::integer(out, entry.char_offset as u64));
+        write_comma_separated(out, entries, |out, entry| json_writer::write_integer(out, entry.char_offset as u64));
         out.extend_from_slice(b"]}");
     }
 }
 
-/// Estimates the memory that `piece` adds to a non-streaming response: its part of the transcript and of the JSON.
+/// Estimates the memory that `delta` adds to a non-streaming response, both aggregated and
+/// serialized.
 #[must_use]
-pub fn buffered_bytes(piece: &Piece) -> usize {
+pub fn buffered_bytes(delta: &ChoiceDelta) -> usize {
     /// One log-probability with its token's text and bytes.
     const LOGPROB_BYTES: usize = 96;
-    let arguments = piece.calls.iter().map(|call| &call.arguments);
-    let texts = arguments.chain([&piece.text, &piece.reasoning]).map(|text| text.len() + json_writer::escaped_len(text));
+    let arguments = delta.tool_calls.iter().map(|call| &call.arguments);
+    let texts = arguments.chain([&delta.text, &delta.reasoning]).map(|text| text.len() + json_writer::escaped_len(text));
     let entries =
-        piece.entries.iter().map(|entry| size_of::<TokenEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
+        delta.logprobs.iter().map(|entry| size_of::<LogprobEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
     texts.chain(entries).sum()
 }
 
-/// The beginning of a call with its id and its name, or more of its arguments.
-fn call_delta(out: &mut BytesMut, index: u32, begin: Option<(&str, &str)>, arguments: &str) {
+/// `id_and_name` is set for the first delta of a call.
+fn write_call_delta(out: &mut BytesMut, index: u32, id_and_name: Option<(&str, &str)>, arguments: &str) {
     out.extend_from_slice(br#""delta":{"tool_calls":[{"index":"#);
-    json_writer::integer(out, u64::from(index));
+    json_writer::write_integer(out, u64::from(index));
     out.extend_from_slice(b",");
-    match begin {
+    match id_and_name {
         Some((id, name)) => write_call_fields(out, id, name),
         None => out.extend_from_slice(b"\"function\":{"),
     }
     out.extend_from_slice(b"\"arguments\":");
-    json_writer::string(out, arguments);
+    json_writer::write_string(out, arguments);
     out.extend_from_slice(b"}}]}");
 }
 
@@ -330,72 +334,72 @@ fn write_call(out: &mut BytesMut, id: &str, name: &str, arguments: &str) {
     out.extend_from_slice(b"{");
     write_call_fields(out, id, name);
     out.extend_from_slice(b"\"arguments\":");
-    json_writer::string(out, arguments);
+    json_writer::write_string(out, arguments);
     out.extend_from_slice(b"}}");
 }
 
-/// Up to the name, with the function's object left open.
+/// Leaves the `function` object open for the arguments.
 fn write_call_fields(out: &mut BytesMut, id: &str, name: &str) {
     out.extend_from_slice(b"\"id\":");
-    json_writer::string(out, id);
+    json_writer::write_string(out, id);
     out.extend_from_slice(b",\"type\":\"function\",\"function\":{\"name\":");
-    json_writer::string(out, name);
+    json_writer::write_string(out, name);
     out.extend_from_slice(b",");
 }
 
-/// Bytes that are no text, as OpenAI names them: `bytes:\xe2\x80`.
-fn bytes_name(bytes: &[u8]) -> String {
+/// Formats invalid UTF-8 as OpenAI does: `bytes:\xe2\x80`.
+fn escape_bytes(bytes: &[u8]) -> String {
     bytes.iter().fold("bytes:".to_owned(), |name, byte| name + &format!("\\x{byte:02x}"))
 }
 
-/// The chosen token's own log-probability; an engine that was asked always reports it.
-fn chosen(token: &SampledToken) -> f32 {
+/// Engines always report this value when logprobs are requested.
+fn sampled_logprob(token: &SampledToken) -> f32 {
     token.logprob.unwrap_or(f32::NEG_INFINITY)
 }
 
-fn separated<T>(out: &mut BytesMut, items: &[T], each: impl Fn(&mut BytesMut, &T)) {
+fn write_comma_separated<T>(out: &mut BytesMut, items: &[T], write_item: impl Fn(&mut BytesMut, &T)) {
     for (index, item) in items.iter().enumerate() {
         if index > 0 {
             out.extend_from_slice(b",");
         }
-        each(out, item);
+        write_item(out, item);
     }
 }
 
-fn write_head(out: &mut BytesMut, head: &ReplyHead, object: &str) {
-    let prefix = match head.shape {
-        Shape::Chat => "chatcmpl-",
-        Shape::Text => "cmpl-",
+fn write_prefix(out: &mut BytesMut, metadata: &ResponseMetadata, object: &str) {
+    let prefix = match metadata.kind {
+        CompletionKind::Chat => "chatcmpl-",
+        CompletionKind::Text => "cmpl-",
     };
     out.extend_from_slice(b"{\"id\":");
-    json_writer::string(out, &format!("{prefix}{}", head.request));
+    json_writer::write_string(out, &format!("{prefix}{}", metadata.request_id));
     out.extend_from_slice(b",\"object\":");
-    json_writer::string(out, object);
+    json_writer::write_string(out, object);
     out.extend_from_slice(b",\"created\":");
-    json_writer::integer(out, head.created_s);
+    json_writer::write_integer(out, metadata.created_s);
     out.extend_from_slice(b",\"model\":");
-    json_writer::string(out, &head.model);
+    json_writer::write_string(out, &metadata.model);
     out.extend_from_slice(b",\"choices\":[");
 }
 
-fn write_finish(out: &mut BytesMut, finish: Option<Finish>) {
+fn write_finish_reason(out: &mut BytesMut, finish: Option<ChoiceFinishReason>) {
     out.extend_from_slice(b",\"finish_reason\":");
     match finish {
-        Some(finish) => json_writer::string(out, finish.as_str()),
+        Some(finish) => json_writer::write_string(out, finish.as_str()),
         None => out.extend_from_slice(b"null"),
     }
 }
 
 fn write_usage(out: &mut BytesMut, usage: &Usage) {
     out.extend_from_slice(b"{\"prompt_tokens\":");
-    json_writer::integer(out, usage.prompt_tokens);
+    json_writer::write_integer(out, usage.prompt_tokens);
     out.extend_from_slice(b",\"completion_tokens\":");
-    json_writer::integer(out, usage.completion_tokens);
+    json_writer::write_integer(out, usage.completion_tokens);
     out.extend_from_slice(b",\"total_tokens\":");
-    json_writer::integer(out, usage.total_tokens());
+    json_writer::write_integer(out, usage.total_tokens());
     out.extend_from_slice(b",\"prompt_tokens_details\":{\"cached_tokens\":");
-    json_writer::integer(out, usage.cached_tokens);
+    json_writer::write_integer(out, usage.cached_tokens);
     out.extend_from_slice(b"},\"completion_tokens_details\":{\"reasoning_tokens\":");
-    json_writer::integer(out, usage.reasoning_tokens);
+    json_writer::write_integer(out, usage.reasoning_tokens);
     out.extend_from_slice(b"}}");
 }

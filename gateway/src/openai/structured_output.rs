@@ -1,167 +1,164 @@
-//! The form that a client wants its answers in: `response_format` as OpenAI documents it, `structured_outputs` and the older
-//! `guided_…` fields as vLLM does.
+//! Parses structured output options: OpenAI's `response_format`, and vLLM's `structured_outputs`
+//! and legacy `guided_*` fields.
 //!
-//! Called when a request is read, and when a worker refuses a guide, which it cannot call by the client's name. Never: judges a
-//! schema; the worker's library does.
+//! Schemas and grammars are compiled and validated by the worker.
 
 use serde_json::Value;
-use starling_protocol::generate::GUIDE;
+use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 
-use super::field_reader::Fields;
-use super::field_reader::wrong;
+use super::field_reader::FieldReader;
+use super::field_reader::type_error;
 use super::json_parser::ValueBudget;
-use crate::openai::validate::ValidateError;
+use crate::openai::validate::ValidationError;
 
-/// Longest name of a schema, in letters.
-const NAME_MAX: usize = 64;
+const MAX_SCHEMA_NAME_LEN: usize = 64;
 /// More JSON values than fit in the largest schema that workers accept.
-const SCHEMA_VALUES_MAX: usize = 32 << 10;
+const MAX_SCHEMA_VALUES: usize = 32 << 10;
 
-/// What a field asks for.
+/// A structured output constraint and the request field that set it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
-    /// The form.
-    pub guide: Guide,
-    /// The field, with those around it.
+pub struct StructuredOutputParam {
+    /// The required output format.
+    pub constraint: StructuredOutput,
+    /// Dotted path of the field.
     pub field: &'static str,
 }
 
-type Read = Result<Option<Asked>, ValidateError>;
+type ParseResult = Result<Option<StructuredOutputParam>, ValidationError>;
 
-/// Reads them all. One may ask.
-pub fn read(fields: &mut Fields) -> Read {
-    let mut asked = Vec::new();
-    asked.extend(response_format(fields)?);
-    asked.extend(structured_outputs(fields)?);
-    let older = ["guided_json", "guided_regex", "guided_choice", "guided_grammar"];
-    for (name, kind) in older.into_iter().zip(KINDS) {
-        asked.extend(one(fields, name, name, kind)?);
+/// Parses all structured output fields, of which at most one may be set.
+pub fn parse(fields: &mut FieldReader) -> ParseResult {
+    let mut requested = Vec::new();
+    requested.extend(parse_response_format(fields)?);
+    requested.extend(parse_structured_outputs(fields)?);
+    let legacy_fields = ["guided_json", "guided_regex", "guided_choice", "guided_grammar"];
+    for (name, kind) in legacy_fields.into_iter().zip(KINDS) {
+        requested.extend(parse_constraint(fields, name, name, kind)?);
     }
-    if let [first, second, ..] = asked.as_slice() {
-        return Err(ValidateError::value(second.field, format!("cannot be combined with `{}`", first.field)));
+    if let [first, second, ..] = requested.as_slice() {
+        return Err(ValidationError::invalid_value(second.field, format!("cannot be combined with `{}`", first.field)));
     }
-    let Some(asked) = asked.pop() else { return Ok(None) };
-    match asked.guide.check() {
-        Ok(()) => Ok(Some(asked)),
-        Err(error) => Err(ValidateError::value(asked.field, format!("cannot be followed: {error}"))),
+    let Some(requested) = requested.pop() else { return Ok(None) };
+    match requested.constraint.validate() {
+        Ok(()) => Ok(Some(requested)),
+        Err(error) => Err(ValidationError::invalid_value(requested.field, format!("cannot be enforced: {error}"))),
     }
 }
 
-fn response_format(fields: &mut Fields) -> Read {
+fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
     let Some(mut format) = fields.object("response_format")? else { return Ok(None) };
-    let kind = format.string("type")?.ok_or_else(|| ValidateError::Missing(format.name("type")))?;
-    let asked = match kind.as_str() {
+    let kind = format.string("type")?.ok_or_else(|| ValidationError::Missing(format.field_path("type")))?;
+    let requested = match kind.as_str() {
         "text" => None,
-        "json_object" => Some(Asked { guide: Guide::Object, field: "response_format" }),
+        "json_object" => Some(StructuredOutputParam { constraint: StructuredOutput::Object, field: "response_format" }),
         "json_schema" => {
             const FIELD: &str = "response_format.json_schema.schema";
-            let described = format.object("json_schema")?;
-            let mut described = described.ok_or_else(|| ValidateError::Missing(format.name("json_schema")))?;
-            name(&mut described)?;
-            // They are for the model; it reads the prompt alone.
-            described.string("description")?;
-            // Answers keep to the schema in either case.
-            described.boolean("strict")?;
-            let schema = described.take("schema").ok_or_else(|| ValidateError::Missing(FIELD.to_owned()))?;
-            described.finish(&[])?;
-            Some(Asked { guide: schema_of(schema, FIELD)?, field: FIELD })
+            let json_schema = format.object("json_schema")?;
+            let mut json_schema = json_schema.ok_or_else(|| ValidationError::Missing(format.field_path("json_schema")))?;
+            check_schema_name(&mut json_schema)?;
+            // Ignored: the description is not added to the prompt.
+            json_schema.string("description")?;
+            // Ignored: the schema is always enforced.
+            json_schema.boolean("strict")?;
+            let schema = json_schema.take("schema").ok_or_else(|| ValidationError::Missing(FIELD.to_owned()))?;
+            json_schema.finish(&[])?;
+            Some(StructuredOutputParam { constraint: parse_schema(schema, FIELD)?, field: FIELD })
         }
         _ => {
             let rule = "must be \"text\", \"json_object\" or \"json_schema\"";
-            return Err(ValidateError::value(format.name("type"), rule));
+            return Err(ValidationError::invalid_value(format.field_path("type"), rule));
         }
     };
     format.finish(&[])?;
-    Ok(asked)
+    Ok(requested)
 }
 
-fn name(described: &mut Fields) -> Result<(), ValidateError> {
-    let field = described.name("name");
-    let name = described.string("name")?.ok_or_else(|| ValidateError::Missing(field.clone()))?;
-    let plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_' || letter == '-';
-    if (1..=NAME_MAX).contains(&name.len()) && name.chars().all(plain) {
+fn check_schema_name(json_schema: &mut FieldReader) -> Result<(), ValidationError> {
+    let field = json_schema.field_path("name");
+    let name = json_schema.string("name")?.ok_or_else(|| ValidationError::Missing(field.clone()))?;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    if (1..=MAX_SCHEMA_NAME_LEN).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(ValidateError::value(field, format!("must have 1 to {NAME_MAX} letters, digits, `_` and `-`")))
+    Err(ValidationError::invalid_value(field, format!("must have 1 to {MAX_SCHEMA_NAME_LEN} letters, digits, `_` and `-`")))
 }
 
-fn structured_outputs(fields: &mut Fields) -> Read {
-    let Some(mut wished) = fields.object("structured_outputs")? else { return Ok(None) };
+fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
+    let Some(mut options) = fields.object("structured_outputs")? else { return Ok(None) };
     let names = [
         ("json", "structured_outputs.json"),
         ("regex", "structured_outputs.regex"),
         ("choice", "structured_outputs.choice"),
         ("grammar", "structured_outputs.grammar"),
     ];
-    let mut asked = Vec::new();
-    for ((short, name), kind) in names.into_iter().zip(KINDS) {
-        asked.extend(one(&mut wished, short, name, kind)?);
+    let mut requested = Vec::new();
+    for ((key, name), kind) in names.into_iter().zip(KINDS) {
+        requested.extend(parse_constraint(&mut options, key, name, kind)?);
     }
-    if wished.boolean("json_object")? == Some(true) {
-        asked.push(Asked { guide: Guide::Object, field: "structured_outputs.json_object" });
+    if options.boolean("json_object")? == Some(true) {
+        requested.push(StructuredOutputParam { constraint: StructuredOutput::Object, field: "structured_outputs.json_object" });
     }
-    let others = ["structural_tag", "whitespace_pattern", "disable_any_whitespace", "disable_additional_properties"];
-    wished.finish(&others.map(|other| (other, "")))?;
-    if asked.len() != 1 {
-        let rule = "must hold one of `json`, `regex`, `choice`, `grammar` and `json_object`";
-        return Err(ValidateError::value("structured_outputs", rule));
+    let unsupported = ["structural_tag", "whitespace_pattern", "disable_any_whitespace", "disable_additional_properties"];
+    options.finish(&unsupported.map(|other| (other, "")))?;
+    if requested.len() != 1 {
+        let rule = "must contain exactly one of `json`, `regex`, `choice`, `grammar` and `json_object`";
+        return Err(ValidationError::invalid_value("structured_outputs", rule));
     }
-    Ok(asked.pop())
+    Ok(requested.pop())
 }
 
-/// What a field holds.
 #[derive(Debug, Clone, Copy)]
-enum Kind {
+enum ConstraintKind {
     Json,
     Regex,
     Choice,
     Grammar,
 }
 
-const KINDS: [Kind; 4] = [Kind::Json, Kind::Regex, Kind::Choice, Kind::Grammar];
+const KINDS: [ConstraintKind; 4] = [ConstraintKind::Json, ConstraintKind::Regex, ConstraintKind::Choice, ConstraintKind::Grammar];
 
-fn one(fields: &mut Fields, short: &str, field: &'static str, kind: Kind) -> Read {
-    let guide = match kind {
-        Kind::Json => fields.take(short).map(|schema| schema_of(schema, field)).transpose()?,
-        Kind::Regex => fields.string(short)?.map(Guide::Regex),
-        Kind::Grammar => fields.string(short)?.map(Guide::Grammar),
-        Kind::Choice => {
+fn parse_constraint(fields: &mut FieldReader, key: &str, field: &'static str, kind: ConstraintKind) -> ParseResult {
+    let constraint = match kind {
+        ConstraintKind::Json => fields.take(key).map(|schema| parse_schema(schema, field)).transpose()?,
+        ConstraintKind::Regex => fields.string(key)?.map(StructuredOutput::Regex),
+        ConstraintKind::Grammar => fields.string(key)?.map(StructuredOutput::Grammar),
+        ConstraintKind::Choice => {
             let text = |item: Value| match item {
                 Value::String(text) => Ok(text),
-                other => Err(wrong(field, "a list of strings", &other)),
+                other => Err(type_error(field, "a list of strings", &other)),
             };
-            let texts = fields.list(short)?.map(|items| items.into_iter().map(text).collect::<Result<_, _>>());
-            texts.transpose()?.map(Guide::Choice)
+            let texts = fields.list(key)?.map(|items| items.into_iter().map(text).collect::<Result<_, _>>());
+            texts.transpose()?.map(StructuredOutput::Choice)
         }
     };
-    Ok(guide.map(|guide| Asked { guide, field }))
+    Ok(constraint.map(|constraint| StructuredOutputParam { constraint, field }))
 }
 
-/// A schema, or its text. Properties keep their order.
-fn schema_of(schema: Value, field: &'static str) -> Result<Guide, ValidateError> {
+/// Accepts a schema or a JSON-encoded schema. Preserves property order.
+fn parse_schema(schema: Value, field: &'static str) -> Result<StructuredOutput, ValidationError> {
     match schema {
-        Value::Object(_) | Value::Bool(_) => Ok(Guide::Schema(schema.to_string())),
-        Value::String(text) => match ValueBudget::new(SCHEMA_VALUES_MAX).parse_nested(field, &text) {
-            Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => Ok(Guide::Schema(schema.to_string())),
-            Err(_) => Err(ValidateError::value(field, format!("may hold at most {SCHEMA_VALUES_MAX} JSON values"))),
-            Ok(_) => Err(ValidateError::value(field, "must be a JSON schema, or its text")),
+        Value::Object(_) | Value::Bool(_) => Ok(StructuredOutput::Schema(schema.to_string())),
+        Value::String(text) => match ValueBudget::new(MAX_SCHEMA_VALUES).parse_nested(field, &text) {
+            Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => Ok(StructuredOutput::Schema(schema.to_string())),
+            Err(_) => Err(ValidationError::invalid_value(field, format!("may contain at most {MAX_SCHEMA_VALUES} JSON values"))),
+            Ok(_) => Err(ValidationError::invalid_value(field, "must be a JSON schema, or a string that contains one")),
         },
-        other => Err(wrong(field, "a JSON schema", &other)),
+        other => Err(type_error(field, "a JSON schema", &other)),
     }
 }
 
-/// A worker's refusal of a guide, with the field that the worker could not know. One that comes in the middle of an answer says so
-/// in its words alone.
+/// Rewrites a worker's structured output error to name the client's field. Mid-stream errors have
+/// no `param` and are recognized by their message.
 #[must_use]
-pub fn named(error: GenerateError, field: Option<&'static str>) -> GenerateError {
-    let theirs = format!("`{GUIDE}`");
+pub fn with_client_field_name(error: GenerateError, field: Option<&'static str>) -> GenerateError {
+    let internal_name = format!("`{STRUCTURED_OUTPUT_PARAM}`");
     match (error, field) {
         (GenerateError::Invalid { message, param }, Some(field))
-            if param.as_deref().map_or(message.contains(&theirs), |param| param == GUIDE) =>
+            if param.as_deref().map_or(message.contains(&internal_name), |param| param == STRUCTURED_OUTPUT_PARAM) =>
         {
-            let message = message.replace(&theirs, &format!("`{field}`"));
+            let message = message.replace(&internal_name, &format!("`{field}`"));
             GenerateError::Invalid { message, param: Some(field.to_owned()) }
         }
         (error, _) => error,

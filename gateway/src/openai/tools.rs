@@ -1,4 +1,4 @@
-//! The tools of a chat request, and whether the model may call them.
+//! Parses tool definitions and `tool_choice`.
 
 use std::sync::Arc;
 
@@ -6,144 +6,144 @@ use serde_json::Map;
 use serde_json::Value;
 use serde_json::json;
 
-use super::field_reader::Fields;
-use super::field_reader::wrong;
-use crate::openai::messages::short_string;
+use super::field_reader::FieldReader;
+use super::field_reader::type_error;
+use crate::openai::messages::take_bounded_string;
 use super::json_parser::heap_bytes;
-use crate::openai::validate::ValidateError;
+use crate::openai::validate::ValidationError;
 use crate::postprocess::tool_parsers::Tool;
 
-/// What a request says about tools.
+/// The tool calling parameters of a chat request.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Tools {
-    /// As chat templates read them: objects of type `function`. Empty when the model may call none.
-    pub shown: Vec<Value>,
-    /// The same, to read calls by.
-    pub offered: Arc<[Tool]>,
-    /// One answer may hold several calls.
+pub struct ToolParams {
+    /// Definitions for the chat template. Empty if `tool_choice` is `none`.
+    pub definitions: Vec<Value>,
+    /// The same tools, for the tool call parser.
+    pub available: Arc<[Tool]>,
+    /// Whether a choice may contain several calls.
     pub parallel: bool,
-    /// Whether it has to hold one.
-    pub forced: Forced,
+    /// Whether a call is required.
+    pub choice: ToolChoice,
 }
 
-/// Whether an answer has to call a tool.
+/// The `tool_choice` mode. `none` is represented by an empty tool list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Forced {
+pub enum ToolChoice {
     /// The model decides.
-    No,
-    /// Any of them.
-    Any,
-    /// The one of this name, once.
-    One(String),
+    Auto,
+    /// The model must call at least one tool.
+    Required,
+    /// The model must call this tool exactly once.
+    Named(String),
 }
 
-impl Tools {
+impl ToolParams {
     /// Estimates the heap memory held.
     #[must_use]
     pub fn heap_bytes(&self) -> usize {
-        let offered = self.offered.iter().map(|tool| tool.name.len() + heap_bytes(&tool.parameters));
-        offered.chain(self.shown.iter().map(heap_bytes)).sum()
+        let available = self.available.iter().map(|tool| tool.name.len() + heap_bytes(&tool.parameters));
+        available.chain(self.definitions.iter().map(heap_bytes)).sum()
     }
 
-    /// The tools of which one has to be called; none when the model decides.
+    /// Returns the tools that satisfy a forced choice; empty for `auto`.
     #[must_use]
-    pub fn forced(&self) -> Vec<&Tool> {
-        let wanted = |tool: &&Tool| match &self.forced {
-            Forced::No => false,
-            Forced::Any => true,
-            Forced::One(name) => tool.name == *name,
+    pub fn forced_tools(&self) -> Vec<&Tool> {
+        let is_forced = |tool: &&Tool| match &self.choice {
+            ToolChoice::Auto => false,
+            ToolChoice::Required => true,
+            ToolChoice::Named(name) => tool.name == *name,
         };
-        self.offered.iter().filter(wanted).collect()
+        self.available.iter().filter(is_forced).collect()
     }
 }
 
-/// Reads `tools`, `tool_choice` and `parallel_tool_calls`. A model that may call no tool is shown none: it would write a
-/// call as text.
-pub fn read(fields: &mut Fields, max: usize) -> Result<Tools, ValidateError> {
+/// Parses `tools`, `tool_choice` and `parallel_tool_calls`. With `tool_choice: none` the tools are
+/// dropped, because the model would otherwise emit calls as text.
+pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, ValidationError> {
     let items = fields.list("tools")?.unwrap_or_default();
     if items.len() > max {
-        return Err(ValidateError::value(
+        return Err(ValidationError::invalid_value(
             "tools",
-            format!("may hold at most {max} tools (--max-tools), not {}", items.len()),
+            format!("may contain at most {max} tools (--max-tools), not {}", items.len()),
         ));
     }
-    let read = |(index, item)| tool(&format!("tools[{index}]"), item);
-    let mut tools = items.into_iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()?;
+    let parse_item = |(index, item)| parse_tool(&format!("tools[{index}]"), item);
+    let mut tools = items.into_iter().enumerate().map(parse_item).collect::<Result<Vec<_>, _>>()?;
     let parallel = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
-    let forced = choice(fields.take("tool_choice"), &tools)?;
+    let forced = parse_tool_choice(fields.take("tool_choice"), &tools)?;
     if forced.is_none() {
         tools.clear();
     }
-    let forced = forced.unwrap_or(Forced::No);
-    let parallel = parallel && !matches!(forced, Forced::One(_));
-    let (shown, offered): (Vec<_>, Vec<_>) = tools.into_iter().unzip();
-    Ok(Tools { shown, offered: offered.into(), parallel, forced })
+    let choice = forced.unwrap_or(ToolChoice::Auto);
+    let parallel = parallel && !matches!(choice, ToolChoice::Named(_));
+    let (definitions, available): (Vec<_>, Vec<_>) = tools.into_iter().unzip();
+    Ok(ToolParams { definitions, available: available.into(), parallel, choice })
 }
 
-fn tool(param: &str, item: Value) -> Result<(Value, Tool), ValidateError> {
-    let mut fields = Fields::of(param, item)?;
+fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError> {
+    let mut fields = FieldReader::new(param, item)?;
     match fields.string("type")? {
-        None => return Err(ValidateError::Missing(fields.name("type"))),
+        None => return Err(ValidationError::Missing(fields.field_path("type"))),
         Some(kind) if kind == "function" => {}
-        Some(_) => return Err(ValidateError::value(fields.name("type"), "must be \"function\"")),
+        Some(_) => return Err(ValidationError::invalid_value(fields.field_path("type"), "must be \"function\"")),
     }
-    let mut function = fields.object("function")?.ok_or_else(|| ValidateError::Missing(fields.name("function")))?;
+    let mut function = fields.object("function")?.ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
     fields.finish(&[])?;
-    let name = short_string(&mut function, "name")?.ok_or_else(|| ValidateError::Missing(function.name("name")))?;
-    // Models write names between marks and quotes.
+    let name = take_bounded_string(&mut function, "name")?.ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
+    // Names appear unescaped inside tags and quotes.
     if !name.chars().all(|c| c.is_alphanumeric() || "_-.:/".contains(c)) {
-        return Err(ValidateError::value(function.name("name"), "may hold letters, digits and _ - . : / only"));
+        return Err(ValidationError::invalid_value(function.field_path("name"), "may contain only letters, digits and _ - . : /"));
     }
-    let mut shown = Map::new();
-    shown.insert("name".into(), name.clone().into());
-    // Some templates join it to other text without looking.
-    shown.insert("description".into(), function.string("description")?.unwrap_or_default().into());
+    let mut definition = Map::new();
+    definition.insert("name".into(), name.clone().into());
+    // Some templates concatenate the description without a null check.
+    definition.insert("description".into(), function.string("description")?.unwrap_or_default().into());
     let parameters = match function.take("parameters") {
         None => json!({"type": "object", "properties": {}}),
         Some(schema @ Value::Object(_)) => schema,
-        Some(other) => return Err(wrong(&function.name("parameters"), "an object", &other)),
+        Some(other) => return Err(type_error(&function.field_path("parameters"), "an object", &other)),
     };
-    shown.insert("parameters".into(), parameters.clone());
-    // Holds where the choice is forced. A model that chooses freely has the schema before it and nothing that compels it.
+    definition.insert("parameters".into(), parameters.clone());
+    // Ignored: the schema is enforced if and only if the tool choice is forced.
     function.boolean("strict")?;
     function.finish(&[])?;
-    Ok((json!({"type": "function", "function": shown}), Tool { name, parameters }))
+    Ok((json!({"type": "function", "function": definition}), Tool { name, parameters }))
 }
 
-/// Reads `tool_choice`; `None` when the model may call no tool.
-fn choice(choice: Option<Value>, tools: &[(Value, Tool)]) -> Result<Option<Forced>, ValidateError> {
-    let forced = match choice {
-        None => return Ok(Some(Forced::No)),
-        Some(Value::String(word)) => match word.as_str() {
+/// Returns `None` for `tool_choice: none`.
+fn parse_tool_choice(value: Option<Value>, tools: &[(Value, Tool)]) -> Result<Option<ToolChoice>, ValidationError> {
+    let function_name = match value {
+        None => return Ok(Some(ToolChoice::Auto)),
+        Some(Value::String(mode)) => match mode.as_str() {
             "none" => return Ok(None),
-            "auto" => return Ok(Some(Forced::No)),
+            "auto" => return Ok(Some(ToolChoice::Auto)),
             "required" => None,
-            _ => return Err(ValidateError::value("tool_choice", CHOICES)),
+            _ => return Err(ValidationError::invalid_value("tool_choice", TOOL_CHOICE_RULE)),
         },
-        Some(choice @ Value::Object(_)) => Some(named(choice)?),
-        Some(other) => return Err(wrong("tool_choice", "a string or an object", &other)),
+        Some(choice @ Value::Object(_)) => Some(parse_named_choice(choice)?),
+        Some(other) => return Err(type_error("tool_choice", "a string or an object", &other)),
     };
     if tools.is_empty() {
-        return Err(ValidateError::value("tool_choice", "needs `tools` to choose from"));
+        return Err(ValidationError::invalid_value("tool_choice", "needs `tools` to choose from"));
     }
-    match forced {
-        None => Ok(Some(Forced::Any)),
-        Some(name) if tools.iter().any(|(_, tool)| tool.name == name) => Ok(Some(Forced::One(name))),
-        Some(_) => Err(ValidateError::value("tool_choice.function.name", "must be the name of one of `tools`")),
+    match function_name {
+        None => Ok(Some(ToolChoice::Required)),
+        Some(name) if tools.iter().any(|(_, tool)| tool.name == name) => Ok(Some(ToolChoice::Named(name))),
+        Some(_) => Err(ValidationError::invalid_value("tool_choice.function.name", "must be the name of one of `tools`")),
     }
 }
 
-const CHOICES: &str =
+const TOOL_CHOICE_RULE: &str =
     "must be \"none\", \"auto\", \"required\" or a function: {\"type\": \"function\", \"function\": {\"name\": …}}";
 
-fn named(choice: Value) -> Result<String, ValidateError> {
-    let mut fields = Fields::of("tool_choice", choice)?;
+fn parse_named_choice(choice: Value) -> Result<String, ValidationError> {
+    let mut fields = FieldReader::new("tool_choice", choice)?;
     if fields.string("type")?.is_none_or(|kind| kind != "function") {
-        return Err(ValidateError::value("tool_choice", CHOICES));
+        return Err(ValidationError::invalid_value("tool_choice", TOOL_CHOICE_RULE));
     }
-    let mut function = fields.object("function")?.ok_or_else(|| ValidateError::Missing(fields.name("function")))?;
+    let mut function = fields.object("function")?.ok_or_else(|| ValidationError::Missing(fields.field_path("function")))?;
     fields.finish(&[])?;
-    let name = short_string(&mut function, "name")?.ok_or_else(|| ValidateError::Missing(function.name("name")))?;
+    let name = take_bounded_string(&mut function, "name")?.ok_or_else(|| ValidationError::Missing(function.field_path("name")))?;
     function.finish(&[])?;
     Ok(name)
 }
@@ -152,32 +152,32 @@ fn named(choice: Value) -> Result<String, ValidateError> {
 mod tests {
     use super::*;
 
-    fn read(body: Value) -> Result<Tools, ValidateError> {
-        let mut fields = Fields::of("", body)?;
-        let tools = super::read(&mut fields, 16)?;
+    fn parse_tools(body: Value) -> Result<ToolParams, ValidationError> {
+        let mut fields = FieldReader::new("", body)?;
+        let tools = super::parse_tools(&mut fields, 16)?;
         fields.finish(&[])?;
         Ok(tools)
     }
 
     #[test]
-    fn tools_are_shown_as_templates_expect_them() {
+    fn tools_are_normalized_for_templates() {
         let schema = json!({"type": "object", "properties": {"b": {"type": "string"}, "a": {}}});
-        let given = json!([{"function": {"strict": true, "parameters": schema, "name": "f"}, "type": "function"},
+        let input = json!([{"function": {"strict": true, "parameters": schema, "name": "f"}, "type": "function"},
             {"type": "function", "function": {"name": "g", "description": "does g", "strict": null}}]);
-        let tools = read(json!({"tools": given, "parallel_tool_calls": false})).expect("good");
+        let tools = parse_tools(json!({"tools": input, "parallel_tool_calls": false})).expect("valid");
         assert_eq!(
-            Value::from(tools.shown).to_string(),
+            Value::from(tools.definitions).to_string(),
             r#"[{"type":"function","function":{"name":"f","description":"","parameters":{"type":"object","properties":{"b":{"type":"string"},"a":{}}}}},{"type":"function","function":{"name":"g","description":"does g","parameters":{"type":"object","properties":{}}}}]"#
         );
-        assert_eq!((tools.offered[0].parameters.clone(), tools.parallel), (schema, false));
-        assert!(read(json!({"tools": given, "tool_choice": "none"})).expect("good").offered.is_empty());
-        assert_eq!(read(json!({"tools": given, "tool_choice": "auto"})).expect("good").offered.len(), 2);
+        assert_eq!((tools.available[0].parameters.clone(), tools.parallel), (schema, false));
+        assert!(parse_tools(json!({"tools": input, "tool_choice": "none"})).expect("valid").available.is_empty());
+        assert_eq!(parse_tools(json!({"tools": input, "tool_choice": "auto"})).expect("valid").available.len(), 2);
     }
 
     #[test]
-    fn a_fault_names_its_place() {
+    fn errors_name_the_field_path() {
         let tool = |function: Value| json!({"tools": [{"type": "function", "function": function}]});
-        let with = |choice: Value| {
+        let with_choice = |choice: Value| {
             let mut body = tool(json!({"name": "f"}));
             body["tool_choice"] = choice;
             body
@@ -193,14 +193,14 @@ mod tests {
             (tool(json!({"name": "f", "parameters": "{}"})), "tools[0].function.parameters"),
             (tool(json!({"name": "f", "strict": "yes"})), "tools[0].function.strict"),
             (tool(json!({"name": "f", "x": 1})), "tools[0].function.x"),
-            (with(json!("always")), "tool_choice"),
-            (with(json!({"type": "allowed_tools"})), "tool_choice"),
-            (with(json!({"type": "function", "function": {"name": "g"}})), "tool_choice.function.name"),
+            (with_choice(json!("always")), "tool_choice"),
+            (with_choice(json!({"type": "allowed_tools"})), "tool_choice"),
+            (with_choice(json!({"type": "function", "function": {"name": "g"}})), "tool_choice.function.name"),
             (json!({"tool_choice": "required"}), "tool_choice"),
             (json!({"parallel_tool_calls": "no"}), "parallel_tool_calls"),
         ];
         for (body, param) in cases {
-            assert_eq!(read(body.clone()).expect_err("refused").param(), Some(param), "{body}");
+            assert_eq!(parse_tools(body.clone()).expect_err("rejected").param(), Some(param), "{body}");
         }
     }
 }

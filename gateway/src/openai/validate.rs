@@ -1,41 +1,41 @@
-//! What a request may say, what a field's fault is called, and the limits, once.
+//! Request validation errors and fixed per-field limits.
 
 use thiserror::Error;
 
 
-/// Most answers to one prompt.
-pub const CHOICES_MAX: u32 = 16;
-/// Most stop strings.
-pub const STOPS_MAX: usize = 16;
-/// Longest stop string in bytes.
-pub const STOP_BYTES_MAX: usize = 1024;
-/// Most stop token ids.
-pub const STOP_TOKENS_MAX: usize = 64;
-/// Most tokens with a bias.
-pub const LOGIT_BIAS_MAX: usize = 1024;
-/// Most likely tokens reported per position.
-pub const TOP_LOGPROBS_MAX: u64 = 20;
-/// Longest name, key or salt in bytes.
-pub const NAME_BYTES_MAX: usize = 256;
+/// Maximum `n`.
+pub const MAX_CHOICES: u32 = 16;
+/// Maximum entries in `stop`.
+pub const MAX_STOP_STRINGS: usize = 16;
+/// Maximum length of a stop string.
+pub const MAX_STOP_BYTES: usize = 1024;
+/// Maximum entries in `stop_token_ids`.
+pub const MAX_STOP_TOKENS: usize = 64;
+/// Maximum entries in `logit_bias`.
+pub const MAX_LOGIT_BIAS_ENTRIES: usize = 1024;
+/// Maximum top logprobs per position.
+pub const MAX_TOP_LOGPROBS: u64 = 20;
+/// Maximum length of a name, ID or salt.
+pub const MAX_NAME_BYTES: usize = 256;
 
-/// Documented by OpenAI, or common elsewhere, and not offered here. A hint says which value would be.
-pub const UNSUPPORTED: &[(&str, &str)] = &[
-    ("tools", ": /v1/chat/completions takes them"),
-    ("tool_choice", ": /v1/chat/completions takes it"),
-    ("parallel_tool_calls", ": /v1/chat/completions takes it"),
+/// Known but unsupported fields, each with a hint that is appended to the error message.
+pub const UNSUPPORTED_FIELDS: &[(&str, &str)] = &[
+    ("tools", " on this endpoint; use /v1/chat/completions"),
+    ("tool_choice", " on this endpoint; use /v1/chat/completions"),
+    ("parallel_tool_calls", " on this endpoint; use /v1/chat/completions"),
     ("functions", ": use `tools`"),
     ("function_call", ": use `tool_choice`"),
-    ("modalities", ": only [\"text\"] is"),
+    ("modalities", " unless it is [\"text\"]"),
     ("audio", ""),
     ("prediction", ""),
     ("reasoning_effort", ""),
     ("verbosity", ""),
     ("web_search_options", ""),
-    ("store", ": only false is"),
-    ("service_tier", ": only \"auto\" and \"default\" are"),
+    ("store", " unless it is false"),
+    ("service_tier", " unless it is \"auto\" or \"default\""),
     ("suffix", ""),
     ("chat_template", ""),
-    ("chat_template_kwargs", ": /v1/chat/completions takes it"),
+    ("chat_template_kwargs", " on this endpoint; use /v1/chat/completions"),
     ("add_generation_prompt", ""),
     ("continue_final_message", ""),
     ("include_stop_str_in_output", ""),
@@ -44,15 +44,15 @@ pub const UNSUPPORTED: &[(&str, &str)] = &[
     ("length_penalty", ""),
 ];
 
-/// A field that is not as it must be.
+/// An invalid request body or field.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum ValidateError {
+pub enum ValidationError {
     /// The body is not JSON, or nested too deep, or not UTF-8.
     #[error("the body is not valid JSON: {reason}")]
     Json {
-        /// What the parser met, and where.
+        /// The parser's message, including the position.
         reason: String,
-        /// The field it was in, when there was one.
+        /// The enclosing top-level field, if any.
         param: Option<String>,
     },
     /// The body holds more JSON values than the gateway parses.
@@ -60,73 +60,73 @@ pub enum ValidateError {
     TooManyValues {
         /// The field in which the limit was reached.
         param: Option<String>,
-        /// The limit.
+        /// The value of `--max-json-values`.
         limit: usize,
     },
-    /// A field that must be there is not.
+    /// A required field is missing.
     #[error("`{0}` is required")]
     Missing(String),
-    /// A value of another type.
+    /// A field has the wrong JSON type.
     #[error("`{param}` must be {expected}, not {found}")]
     Type {
-        /// The field.
+        /// Path of the field.
         param: String,
-        /// What it must be.
+        /// The expected type.
         expected: &'static str,
-        /// What it is.
+        /// The actual type.
         found: &'static str,
     },
-    /// The right type, but not this value.
+    /// A field has the right type but an invalid value.
     #[error("`{param}` {rule}")]
     Value {
-        /// The field.
+        /// Path of the field.
         param: String,
-        /// What it must be.
+        /// The violated constraint.
         rule: String,
     },
-    /// A field that OpenAI knows and this server does not.
+    /// A known field that this server does not support.
     #[error("`{param}` is not supported by this server{hint}")]
     Unsupported {
-        /// The field.
+        /// Path of the field.
         param: String,
-        /// Which values would be fine; empty or starting with a colon.
+        /// Message suffix that suggests an alternative; may be empty.
         hint: &'static str,
     },
-    /// A field that nobody knows.
+    /// An unrecognized field.
     #[error("unknown field `{0}`")]
     Unknown(String),
-    /// Prompt and answer do not fit together.
-    #[error("this model's context length is {context} tokens; the prompt has {prompt} and `{param}` asks for {answer}")]
-    Room {
-        /// The field that asks for the answer.
+    /// The prompt plus the requested output exceeds the context length.
+    #[error("this model's context length is {context} tokens; the prompt has {prompt} and `{param}` requests {max_tokens}")]
+    MaxTokensTooLarge {
+        /// The field that sets the output limit.
         param: &'static str,
-        /// Tokens of the prompt.
+        /// Prompt length in tokens.
         prompt: usize,
-        /// Tokens asked for.
-        answer: u32,
+        /// Requested output tokens.
+        max_tokens: u32,
         /// The model's context length.
         context: usize,
     },
-    /// The prompt alone leaves no room for a token.
+    /// The prompt alone fills the context.
     #[error("this model's context length is {context} tokens; the prompt has {prompt}")]
-    Context {
+    PromptTooLong {
         /// The field that holds the prompt.
         param: &'static str,
-        /// Tokens of the prompt.
+        /// Prompt length in tokens.
         prompt: usize,
         /// The model's context length.
         context: usize,
     },
 }
 
-impl ValidateError {
-    /// A value that breaks a rule. The rule reads on from the field's name: `must be …`.
+impl ValidationError {
+    /// Builds a [`Self::Value`] error. `rule` follows the field name, as in `must be positive`.
     #[must_use]
-    pub fn value(param: impl Into<String>, rule: impl Into<String>) -> Self {
+    pub fn invalid_value(param: impl Into<String>, rule: impl Into<String>) -> Self {
         Self::Value { param: param.into(), rule: rule.into() }
     }
 
-    /// For programs.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -137,18 +137,18 @@ impl ValidateError {
             Self::Value { .. } => "invalid_value",
             Self::Unsupported { .. } => "unsupported_parameter",
             Self::Unknown(_) => "unknown_parameter",
-            Self::Room { .. } | Self::Context { .. } => "context_length_exceeded",
+            Self::MaxTokensTooLarge { .. } | Self::PromptTooLong { .. } => "context_length_exceeded",
         }
     }
 
-    /// The field at fault.
+    /// Returns the path of the offending field.
     #[must_use]
     pub fn param(&self) -> Option<&str> {
         match self {
             Self::Json { param, .. } | Self::TooManyValues { param, .. } => param.as_deref(),
             Self::Missing(param) | Self::Unknown(param) => Some(param),
             Self::Type { param, .. } | Self::Value { param, .. } | Self::Unsupported { param, .. } => Some(param),
-            Self::Room { param, .. } | Self::Context { param, .. } => Some(param),
+            Self::MaxTokensTooLarge { param, .. } | Self::PromptTooLong { param, .. } => Some(param),
         }
     }
 }

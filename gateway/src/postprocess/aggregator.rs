@@ -1,6 +1,6 @@
-//! All answers of one prompt, and the fold that turns their pieces into a whole reply.
+//! Decodes worker frames into per-choice deltas and aggregates them.
 //!
-//! A streamed reply writes the pieces, a unary reply folds them: there is no second way to an answer.
+//! Streaming responses serialize the deltas; non-streaming responses aggregate the same deltas.
 
 use std::sync::Arc;
 
@@ -8,72 +8,72 @@ use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
-use super::ChoiceText;
-use super::Finish;
-use super::Piece;
-use super::TextRules;
-use super::TokenEntry;
+use super::ChoiceDecoder;
+use super::ChoiceFinishReason;
+use super::ChoiceDelta;
+use super::PostprocessConfig;
+use super::LogprobEntry;
 
-/// A frame that is not part of a good answer.
+/// A worker frame that fails the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum FrameFault {
-    /// More answers than were asked for.
-    #[error("the worker sent answer {0}, which was not asked for")]
+pub enum FrameError {
+    /// The choice index is out of range.
+    #[error("the worker sent an unexpected choice index {0}")]
     UnknownChoice(u32),
-    /// The engine gave up on the request.
+    /// The engine reported an error.
     #[error("the engine failed on this request")]
     EngineFailed,
-    /// The worker cancelled it without being asked.
+    /// The worker canceled the request on its own.
     #[error("the worker cancelled this request")]
     Cancelled,
 }
 
-/// The answers to one prompt while they grow. Each has its own state; they share nothing that changes.
+/// Decoding state of all choices of one prompt.
 #[derive(Debug)]
-pub struct Answers {
-    choices: Vec<ChoiceText>,
-    open: usize,
+pub struct FrameDecoder {
+    choices: Vec<ChoiceDecoder>,
+    unfinished: usize,
     cached_tokens: Option<u32>,
 }
 
-impl Answers {
-    /// `choices` answers without tokens.
+impl FrameDecoder {
+    /// Creates an independent decoder for each choice.
     #[must_use]
-    pub fn new(rules: &Arc<TextRules>, choices: u32) -> Self {
-        let choices: Vec<_> = (0..choices).map(|_| ChoiceText::new(rules.clone())).collect();
-        Self { open: choices.len(), choices, cached_tokens: None }
+    pub fn new(config: &Arc<PostprocessConfig>, choices: u32) -> Self {
+        let choices: Vec<_> = (0..choices).map(|_| ChoiceDecoder::new(config.clone())).collect();
+        Self { unfinished: choices.len(), choices, cached_tokens: None }
     }
 
-    /// Takes a frame and appends what it shows to `out`, which belongs to answer `frame.choice`.
-    pub fn absorb(&mut self, frame: &GenerateFrame, out: &mut Piece) -> Result<(), FrameFault> {
+    /// Decodes `frame` and appends the result to `out`, the delta of `frame.choice`.
+    pub fn decode_frame(&mut self, frame: &GenerateFrame, out: &mut ChoiceDelta) -> Result<(), FrameError> {
         match frame.finish {
-            Some(FinishReason::Error) => return Err(FrameFault::EngineFailed),
-            Some(FinishReason::Cancelled) => return Err(FrameFault::Cancelled),
+            Some(FinishReason::Error) => return Err(FrameError::EngineFailed),
+            Some(FinishReason::Cancelled) => return Err(FrameError::Cancelled),
             Some(FinishReason::Stop | FinishReason::Length) | None => {}
         }
-        let choice = self.choices.get_mut(frame.choice as usize).ok_or(FrameFault::UnknownChoice(frame.choice))?;
-        // Later answers find the prompt cached by the first, so only the first tells what the prompt cost.
+        let choice = self.choices.get_mut(frame.choice as usize).ok_or(FrameError::UnknownChoice(frame.choice))?;
+        // Later choices hit the blocks cached by the first, so only its count is meaningful.
         if frame.choice == 0 && self.cached_tokens.is_none() {
             self.cached_tokens = frame.cached_tokens;
         }
-        let was_open = choice.finish().is_none();
+        let was_unfinished = choice.finish_reason().is_none();
         choice.push(&frame.tokens, frame.finish, out);
-        if was_open && choice.finish().is_some() {
-            self.open -= 1;
+        if was_unfinished && choice.finish_reason().is_some() {
+            self.unfinished -= 1;
         }
         Ok(())
     }
 
-    /// True when every answer has ended.
+    /// Whether every choice has a finish reason.
     #[must_use]
-    pub fn done(&self) -> bool {
-        self.open == 0
+    pub fn all_finished(&self) -> bool {
+        self.unfinished == 0
     }
 
     /// Whether one choice has a finish reason.
     #[must_use]
     pub fn is_finished(&self, choice: u32) -> bool {
-        self.choices.get(choice as usize).is_some_and(|choice| choice.finish().is_some())
+        self.choices.get(choice as usize).is_some_and(|choice| choice.finish_reason().is_some())
     }
 
     /// Prompt tokens that came from a cache.
@@ -82,72 +82,72 @@ impl Answers {
         u64::from(self.cached_tokens.unwrap_or(0))
     }
 
-    /// Tokens of all answers.
+    /// Output tokens over all choices.
     #[must_use]
     pub fn completion_tokens(&self) -> u64 {
-        self.choices.iter().map(ChoiceText::tokens).sum()
+        self.choices.iter().map(ChoiceDecoder::num_tokens).sum()
     }
 
-    /// Of these, spent on thoughts.
+    /// The completion tokens spent on reasoning.
     #[must_use]
     pub fn reasoning_tokens(&self) -> u64 {
-        self.choices.iter().map(ChoiceText::reasoning_tokens).sum()
+        self.choices.iter().map(ChoiceDecoder::reasoning_tokens).sum()
     }
 }
 
-/// One whole tool call.
+/// A complete tool call.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct ToolCall {
-    /// The tool.
+    /// The function name.
     pub name: String,
-    /// Its arguments, as the model wrote them: JSON, unless the answer was cut or the model erred.
+    /// The arguments as generated. May be truncated or invalid JSON.
     pub arguments: String,
 }
 
-/// One whole answer.
+/// The complete output of one choice.
 #[derive(Debug, Default, Clone, PartialEq)]
-pub struct Answer {
-    /// Its text.
+pub struct ChoiceOutput {
+    /// Content, excluding reasoning and tool calls.
     pub text: String,
-    /// What the model thought before.
+    /// Reasoning that preceded the content.
     pub reasoning: String,
-    /// Its tool calls.
-    pub calls: Vec<ToolCall>,
-    /// Its tokens, when log-probabilities were asked for.
-    pub entries: Vec<TokenEntry>,
-    /// Why it ended.
-    pub finish: Option<Finish>,
+    /// Tool calls in output order.
+    pub tool_calls: Vec<ToolCall>,
+    /// One entry per token, if requested.
+    pub logprobs: Vec<LogprobEntry>,
+    /// `None` until the choice has finished.
+    pub finish_reason: Option<ChoiceFinishReason>,
 }
 
-/// The fold of a stream: one [`Answer`] per choice, in order.
+/// The accumulated deltas of a response.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Transcript {
-    /// The answers.
-    pub answers: Vec<Answer>,
+pub struct AggregatedOutput {
+    /// Indexed by choice.
+    pub outputs: Vec<ChoiceOutput>,
 }
 
-impl Transcript {
-    /// `choices` empty answers.
+impl AggregatedOutput {
+    /// Creates `choices` empty outputs.
     #[must_use]
     pub fn new(choices: usize) -> Self {
-        Self { answers: vec![Answer::default(); choices] }
+        Self { outputs: vec![ChoiceOutput::default(); choices] }
     }
 
-    /// Appends a piece to its answer.
-    pub fn absorb(&mut self, choice: usize, piece: &mut Piece) {
-        let Some(answer) = self.answers.get_mut(choice) else { return };
-        answer.text.push_str(&piece.text);
-        answer.reasoning.push_str(&piece.reasoning);
-        for news in piece.calls.drain(..) {
-            if let Some(name) = news.name {
-                answer.calls.push(ToolCall { name, arguments: String::new() });
+    /// Appends `delta` to the output of `choice`.
+    pub fn append(&mut self, choice: usize, delta: &mut ChoiceDelta) {
+        let Some(output) = self.outputs.get_mut(choice) else { return };
+        output.text.push_str(&delta.text);
+        output.reasoning.push_str(&delta.reasoning);
+        for call_delta in delta.tool_calls.drain(..) {
+            if let Some(name) = call_delta.name {
+                output.tool_calls.push(ToolCall { name, arguments: String::new() });
             }
-            if let Some(call) = answer.calls.get_mut(news.index as usize) {
-                call.arguments.push_str(&news.arguments);
+            if let Some(call) = output.tool_calls.get_mut(call_delta.index as usize) {
+                call.arguments.push_str(&call_delta.arguments);
             }
         }
-        answer.entries.append(&mut piece.entries);
-        answer.finish = answer.finish.or(piece.finish);
+        output.logprobs.append(&mut delta.logprobs);
+        output.finish_reason = output.finish_reason.or(delta.finish_reason);
     }
 }
 

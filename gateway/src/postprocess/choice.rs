@@ -1,8 +1,9 @@
-//! One answer: its tokens in, its text, log-probabilities and end out.
+//! The postprocessing pipeline of one choice: detokenize, match stop strings, parse reasoning and
+//! tool calls.
 
-use super::delta::Finish;
-use super::delta::TokenEntry;
-use super::delta::Piece;
+use super::delta::ChoiceFinishReason;
+use super::delta::LogprobEntry;
+use super::delta::ChoiceDelta;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -10,29 +11,29 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::sampling::SampledToken;
 
-use super::Decoding;
+use super::TokenDecoder;
 use super::Detokenizer;
-use super::MessageRules;
-use super::message_parser::Message;
+use super::MessageParserConfig;
+use super::message_parser::MessageParser;
 use super::stop_strings::StopMatcher;
 
-/// What all answers of one request share.
+/// Postprocessing settings shared by all choices of a request.
 #[derive(Debug)]
-pub struct TextRules {
-    /// How tokens become bytes.
-    pub decoding: Arc<Decoding>,
-    /// Texts that end an answer; not shown. None of them empty.
-    pub stops: Arc<[String]>,
-    /// Stop texts are looked for only behind this many tokens.
-    pub tokens_min: u32,
-    /// Leave control tokens out of the text.
-    pub skip_special: bool,
-    /// But for these, which `message` looks for.
-    pub shown: Arc<[TokenId]>,
-    /// Keep an entry per token.
+pub struct PostprocessConfig {
+    /// Maps tokens to bytes.
+    pub decoder: Arc<TokenDecoder>,
+    /// Non-empty strings that end a choice. Excluded from the output.
+    pub stop_strings: Arc<[String]>,
+    /// Stop strings are matched only after this many tokens.
+    pub min_tokens: u32,
+    /// Omit special tokens from the text.
+    pub skip_special_tokens: bool,
+    /// Special tokens that are never skipped, because the parsers need them.
+    pub preserved_tokens: Arc<[TokenId]>,
+    /// Emit a logprob entry per token.
     pub logprobs: bool,
-    /// What parts the text has.
-    pub message: MessageRules,
+    /// Reasoning and tool call parsing.
+    pub parser_config: MessageParserConfig,
 }
 
 
@@ -41,157 +42,157 @@ pub struct TextRules {
 
 
 
-/// An entry whose text is not out yet.
+/// A logprob entry whose text has not been emitted yet.
 #[derive(Debug)]
-struct Waiting {
-    entry: TokenEntry,
-    /// Where its text begins, in bytes of the decoded answer.
+struct PendingLogprob {
+    entry: LogprobEntry,
+    /// Byte offset of the token in the decoded output.
     start: usize,
 }
 
-/// The state of one answer.
+/// Incremental decoding state of one choice.
 #[derive(Debug)]
-pub struct ChoiceText {
-    rules: Arc<TextRules>,
+pub struct ChoiceDecoder {
+    config: Arc<PostprocessConfig>,
     detokenizer: Detokenizer,
-    stop: StopMatcher,
-    message: Message,
-    /// Bytes and characters decoded, held-back ones included.
-    decoded: usize,
+    stop_matcher: StopMatcher,
+    parser: MessageParser,
+    /// Includes text that the stop matcher still buffers.
+    decoded_bytes: usize,
     decoded_chars: usize,
-    /// Bytes handed out.
-    released: usize,
-    waiting: VecDeque<Waiting>,
+    emitted_bytes: usize,
+    pending_logprobs: VecDeque<PendingLogprob>,
     scratch: String,
-    /// Text behind the stop search.
-    passed: String,
-    tokens: u64,
-    finish: Option<Finish>,
+    /// Reused output buffer of the stop matcher.
+    emitted_text: String,
+    num_tokens: u64,
+    finish_reason: Option<ChoiceFinishReason>,
 }
 
-impl ChoiceText {
-    /// An answer without tokens.
+impl ChoiceDecoder {
+    /// Creates the state before the first token.
     #[must_use]
-    pub fn new(rules: Arc<TextRules>) -> Self {
+    pub fn new(config: Arc<PostprocessConfig>) -> Self {
         Self {
-            detokenizer: Detokenizer::new(rules.decoding.clone(), rules.skip_special).showing(rules.shown.clone()),
-            stop: StopMatcher::new(rules.stops.clone()),
-            message: Message::new(&rules.message),
-            decoded: 0,
+            detokenizer: Detokenizer::new(config.decoder.clone(), config.skip_special_tokens).with_preserved_tokens(config.preserved_tokens.clone()),
+            stop_matcher: StopMatcher::new(config.stop_strings.clone()),
+            parser: MessageParser::new(&config.parser_config),
+            decoded_bytes: 0,
             decoded_chars: 0,
-            released: 0,
-            waiting: VecDeque::new(),
+            emitted_bytes: 0,
+            pending_logprobs: VecDeque::new(),
             scratch: String::new(),
-            passed: String::new(),
-            tokens: 0,
-            finish: None,
-            rules,
+            emitted_text: String::new(),
+            num_tokens: 0,
+            finish_reason: None,
+            config,
         }
     }
 
-    /// Tokens so far, up to and including the one that ended the answer.
+    /// Output tokens so far, including the stop token.
     #[must_use]
-    pub fn tokens(&self) -> u64 {
-        self.tokens
+    pub fn num_tokens(&self) -> u64 {
+        self.num_tokens
     }
 
-    /// Of these, spent on thoughts.
+    /// The output tokens spent on reasoning.
     #[must_use]
     pub fn reasoning_tokens(&self) -> u64 {
-        self.message.reasoning_tokens()
+        self.parser.reasoning_tokens()
     }
 
-    /// Set when the answer is over.
+    /// `None` until the choice has finished.
     #[must_use]
-    pub fn finish(&self) -> Option<Finish> {
-        self.finish
+    pub fn finish_reason(&self) -> Option<ChoiceFinishReason> {
+        self.finish_reason
     }
 
-    /// Takes new tokens and appends what they show to `out`. After the end, does nothing.
+    /// Decodes `tokens` and appends the result to `out`. Does nothing once the choice has finished.
     ///
-    /// With [`FinishReason::Stop`] the last token is the one that ended the answer: counted, never shown.
-    pub fn push(&mut self, tokens: &[SampledToken], finish: Option<FinishReason>, out: &mut Piece) {
+    /// With [`FinishReason::Stop`], the last token is counted but not emitted.
+    pub fn push(&mut self, tokens: &[SampledToken], finish_reason: Option<FinishReason>, out: &mut ChoiceDelta) {
         for (index, token) in tokens.iter().enumerate() {
-            if self.finish.is_some() {
+            if self.finish_reason.is_some() {
                 return;
             }
-            self.tokens += 1;
-            if finish == Some(FinishReason::Stop) && index + 1 == tokens.len() {
+            self.num_tokens += 1;
+            if finish_reason == Some(FinishReason::Stop) && index + 1 == tokens.len() {
                 break;
             }
             self.push_token(token, out);
         }
-        if self.finish.is_some() {
+        if self.finish_reason.is_some() {
             return;
         }
-        match finish {
-            Some(FinishReason::Stop) => self.end(Finish::Stop, out),
-            Some(FinishReason::Length) => self.end(Finish::Length, out),
-            // The caller turns these into errors before they come here.
+        match finish_reason {
+            Some(FinishReason::Stop) => self.flush_and_finish(ChoiceFinishReason::Stop, out),
+            Some(FinishReason::Length) => self.flush_and_finish(ChoiceFinishReason::Length, out),
+            // The caller has already converted these to errors.
             Some(FinishReason::Cancelled | FinishReason::Error) | None => {}
         }
     }
 
-    fn push_token(&mut self, token: &SampledToken, out: &mut Piece) {
-        if self.rules.logprobs {
-            let entry = TokenEntry { token: token.clone(), char_offset: self.decoded_chars };
-            self.waiting.push_back(Waiting { entry, start: self.decoded });
+    fn push_token(&mut self, token: &SampledToken, out: &mut ChoiceDelta) {
+        if self.config.logprobs {
+            let entry = LogprobEntry { token: token.clone(), char_offset: self.decoded_chars };
+            self.pending_logprobs.push_back(PendingLogprob { entry, start: self.decoded_bytes });
         }
-        self.message.token(self.decoded);
+        self.parser.record_token(self.decoded_bytes);
         self.scratch.clear();
         self.detokenizer.push(token.id, &mut self.scratch);
-        let stopped = self.release(out);
-        self.release_entries(self.released, out);
+        let stopped = self.emit_text(out);
+        self.emit_logprobs(self.emitted_bytes, out);
         if stopped {
-            // Tokens that begin at or behind the cut show nothing of themselves.
-            self.waiting.clear();
-            self.over(Finish::Stop, out);
+            // Drop the logprobs of tokens that start at or after the stop string.
+            self.pending_logprobs.clear();
+            self.set_finished(ChoiceFinishReason::Stop, out);
         }
     }
 
-    /// Sends `scratch` through the stop search. True when the text ends there.
-    fn release(&mut self, out: &mut Piece) -> bool {
-        self.decoded += self.scratch.len();
-        if self.rules.logprobs {
+    /// Passes `scratch` through the stop matcher and the parser. Returns true if either ends the
+    /// choice.
+    fn emit_text(&mut self, out: &mut ChoiceDelta) -> bool {
+        self.decoded_bytes += self.scratch.len();
+        if self.config.logprobs {
             self.decoded_chars += self.scratch.chars().count();
         }
-        self.passed.clear();
-        let searched = self.tokens > u64::from(self.rules.tokens_min);
-        let stopped = if searched {
-            self.stop.push(&self.scratch, &mut self.passed)
+        self.emitted_text.clear();
+        let check_stops = self.num_tokens > u64::from(self.config.min_tokens);
+        let stopped = if check_stops {
+            self.stop_matcher.push(&self.scratch, &mut self.emitted_text)
         } else {
-            self.passed.push_str(&self.scratch);
+            self.emitted_text.push_str(&self.scratch);
             false
         };
-        self.released += self.passed.len();
-        self.message.push(&self.passed, out) || stopped
+        self.emitted_bytes += self.emitted_text.len();
+        self.parser.push(&self.emitted_text, out) || stopped
     }
 
-    fn release_entries(&mut self, end: usize, out: &mut Piece) {
-        while let Some(first) = self.waiting.front()
+    fn emit_logprobs(&mut self, end: usize, out: &mut ChoiceDelta) {
+        while let Some(first) = self.pending_logprobs.front()
             && first.start < end
         {
-            out.entries.extend(self.waiting.pop_front().map(|waiting| waiting.entry));
+            out.logprobs.extend(self.pending_logprobs.pop_front().map(|pending| pending.entry));
         }
     }
 
-    fn end(&mut self, finish: Finish, out: &mut Piece) {
+    fn flush_and_finish(&mut self, finish_reason: ChoiceFinishReason, out: &mut ChoiceDelta) {
         self.scratch.clear();
         self.detokenizer.finish(&mut self.scratch);
-        if self.release(out) {
-            self.release_entries(self.released, out);
-            self.waiting.clear();
+        if self.emit_text(out) {
+            self.emit_logprobs(self.emitted_bytes, out);
+            self.pending_logprobs.clear();
         } else {
-            self.passed.clear();
-            self.stop.finish(&mut self.passed);
-            self.message.push(&self.passed, out);
-            self.release_entries(usize::MAX, out);
+            self.emitted_text.clear();
+            self.stop_matcher.finish(&mut self.emitted_text);
+            self.parser.push(&self.emitted_text, out);
+            self.emit_logprobs(usize::MAX, out);
         }
-        self.over(finish, out);
+        self.set_finished(finish_reason, out);
     }
 
-    fn over(&mut self, finish: Finish, out: &mut Piece) {
-        self.finish = Some(self.message.finish(finish, out));
-        out.finish = self.finish;
+    fn set_finished(&mut self, finish_reason: ChoiceFinishReason, out: &mut ChoiceDelta) {
+        self.finish_reason = Some(self.parser.finish(finish_reason, out));
+        out.finish_reason = self.finish_reason;
     }
 }

@@ -2,19 +2,19 @@
 
 use starling_protocol::sampling::SampledToken;
 
-/// Why an answer ended, as the client is told.
+/// The `finish_reason` reported to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Finish {
-    /// An end-of-sequence token, a stop token or a stop text.
+pub enum ChoiceFinishReason {
+    /// An EOS token, stop token or stop string.
     Stop,
-    /// The token budget or the context is used up.
+    /// `max_tokens` or the context length was reached.
     Length,
-    /// As [`Finish::Stop`], and the answer calls tools.
+    /// Like [`Self::Stop`], with at least one tool call.
     ToolCalls,
 }
 
-impl Finish {
-    /// The word on the wire.
+impl ChoiceFinishReason {
+    /// Returns the OpenAI API value.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -25,55 +25,55 @@ impl Finish {
     }
 }
 
-/// A token of the answer and where its text begins.
+/// An output token's logprobs and text offset.
 #[derive(Debug, Clone, PartialEq)]
-pub struct TokenEntry {
+pub struct LogprobEntry {
     /// The token with its log-probabilities.
     pub token: SampledToken,
-    /// Characters of the answer before it.
+    /// Offset of the token in the output, in characters.
     pub char_offset: usize,
 }
 
-/// What was added to a tool call.
+/// An incremental update to a tool call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CallPiece {
-    /// Which call of the answer, from 0.
+pub struct ToolCallDelta {
+    /// Index of the call within its choice.
     pub index: u32,
-    /// The tool, when the call begins.
+    /// The function name; set only in the call's first delta.
     pub name: Option<String>,
-    /// More of its arguments, as the model wrote them.
+    /// The next fragment of the arguments.
     pub arguments: String,
 }
 
-/// What some tokens added to an answer.
+/// An incremental update to a choice.
 #[derive(Debug, Default, PartialEq)]
-pub struct Piece {
+pub struct ChoiceDelta {
     /// New text, possibly none.
     pub text: String,
-    /// New thoughts; they come before the text.
+    /// New reasoning, which precedes `text`.
     pub reasoning: String,
-    /// News of tool calls, in order.
-    pub calls: Vec<CallPiece>,
-    /// Entries of the tokens whose text is out, in order; empty unless asked for.
-    pub entries: Vec<TokenEntry>,
-    /// Set once, with the answer's last text.
-    pub finish: Option<Finish>,
+    /// Tool call updates in output order.
+    pub tool_calls: Vec<ToolCallDelta>,
+    /// Logprobs of the emitted tokens, if requested.
+    pub logprobs: Vec<LogprobEntry>,
+    /// Set in the last delta of the choice.
+    pub finish_reason: Option<ChoiceFinishReason>,
 }
 
-impl Piece {
-    /// Empties it and keeps its memory.
+impl ChoiceDelta {
+    /// Resets the delta, keeping its allocations.
     pub fn clear(&mut self) {
         self.text.clear();
         self.reasoning.clear();
-        self.calls.clear();
-        self.entries.clear();
-        self.finish = None;
+        self.tool_calls.clear();
+        self.logprobs.clear();
+        self.finish_reason = None;
     }
 
-    /// Nothing a client would want to see.
+    /// Whether there is nothing to send to the client.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let silent = self.text.is_empty() && self.reasoning.is_empty() && self.calls.is_empty();
-        silent && self.entries.is_empty() && self.finish.is_none()
+        let no_content = self.text.is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty();
+        no_content && self.logprobs.is_empty() && self.finish_reason.is_none()
     }
 }

@@ -1,81 +1,82 @@
-//! Tokens to text, one at a time, exact to the byte.
+//! Incremental detokenization.
 //!
-//! A character spread over tokens is held until it is whole; U+FFFD appears only for bytes that no
-//! continuation can make valid, and for an answer that ends in mid-character. The joined pieces equal
-//! the text of all tokens decoded at once.
+//! A character that spans tokens is buffered until it is complete. U+FFFD is emitted only for
+//! invalid UTF-8 or for output that ends mid-character, so the result equals decoding all tokens at
+//! once.
 
 use std::sync::Arc;
 
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use super::token_table::Decoding;
+use super::token_table::TokenDecoder;
 use super::token_table::TokenTable;
 
-/// Most tokens a window holds back while their text ends in U+FFFD; a character never needs more.
-const WINDOW_TOKENS_MAX: usize = 16;
+/// Maximum tokens buffered while the window's text ends in U+FFFD; enough for any character.
+const MAX_WINDOW_TOKENS: usize = 16;
 
-/// The decoding state of one answer.
+/// Detokenization state of one choice.
 #[derive(Debug)]
 pub struct Detokenizer {
-    decoding: Arc<Decoding>,
-    skip_special: bool,
-    /// Control tokens that are not skipped.
-    shown: Arc<[TokenId]>,
-    /// Bytes of an unfinished character, at most 3; with a window decoder, unused.
-    tail: Vec<u8>,
+    decoder: Arc<TokenDecoder>,
+    skip_special_tokens: bool,
+    /// Special tokens that are never skipped.
+    preserved_tokens: Arc<[TokenId]>,
+    /// At most 3 bytes. Unused with a window decoder.
+    partial_char: Vec<u8>,
     at_start: bool,
-    window: Window,
+    window: DecodeWindow,
 }
 
-/// Which tokens a window decoder still has to look at.
+/// The sliding window of a context-dependent decoder.
 #[derive(Debug, Default)]
-struct Window {
+struct DecodeWindow {
     ids: Vec<TokenId>,
     /// Tokens before this are decoded only as context.
-    shown: usize,
+    read_offset: usize,
 }
 
 impl Detokenizer {
     /// The state before the first token.
     #[must_use]
-    pub fn new(decoding: Arc<Decoding>, skip_special: bool) -> Self {
-        let shown = Arc::default();
-        Self { decoding, skip_special, shown, tail: Vec::new(), at_start: true, window: Window::default() }
+    pub fn new(decoder: Arc<TokenDecoder>, skip_special_tokens: bool) -> Self {
+        let preserved_tokens = Arc::default();
+        Self { decoder, skip_special_tokens, preserved_tokens, partial_char: Vec::new(), at_start: true, window: DecodeWindow::default() }
     }
 
-    /// Shows these control tokens even when others are skipped. A window decoder knows all or none, and shows all.
+    /// Exempts these special tokens from skipping. A window decoder cannot skip selectively and
+    /// then keeps all special tokens.
     #[must_use]
-    pub fn showing(self, shown: Arc<[TokenId]>) -> Self {
-        let all = matches!(*self.decoding, Decoding::Window(_)) && !shown.is_empty();
-        Self { skip_special: self.skip_special && !all, shown, ..self }
+    pub fn with_preserved_tokens(self, preserved_tokens: Arc<[TokenId]>) -> Self {
+        let preserve_all = matches!(*self.decoder, TokenDecoder::Window(_)) && !preserved_tokens.is_empty();
+        Self { skip_special_tokens: self.skip_special_tokens && !preserve_all, preserved_tokens, ..self }
     }
 
-    /// Appends what `id` completes to `out`.
+    /// Appends the text completed by `id` to `out`.
     pub fn push(&mut self, id: TokenId, out: &mut String) {
-        match &*self.decoding {
-            Decoding::Table(table) => {
-                let hidden = self.skip_special && table.is_special(id) && !self.shown.contains(&id);
+        match &*self.decoder {
+            TokenDecoder::Table(table) => {
+                let hidden = self.skip_special_tokens && table.is_special(id) && !self.preserved_tokens.contains(&id);
                 let bytes = if hidden { &[] } else { visible_bytes(table, id, &mut self.at_start) };
-                append_utf8(&mut self.tail, bytes, out);
+                append_utf8(&mut self.partial_char, bytes, out);
             }
-            Decoding::Window(tokenizer) => {
+            TokenDecoder::Window(tokenizer) => {
                 self.window.ids.push(id);
-                self.window.advance(tokenizer, self.skip_special, false, out);
+                self.window.advance(tokenizer, self.skip_special_tokens, false, out);
             }
         }
     }
 
-    /// Appends what was held back: the tokens are over.
+    /// Flushes buffered text at the end of the output.
     pub fn finish(&mut self, out: &mut String) {
-        match &*self.decoding {
-            Decoding::Table(_) => {
-                if !self.tail.is_empty() {
+        match &*self.decoder {
+            TokenDecoder::Table(_) => {
+                if !self.partial_char.is_empty() {
                     out.push('\u{FFFD}');
-                    self.tail.clear();
+                    self.partial_char.clear();
                 }
             }
-            Decoding::Window(tokenizer) => self.window.advance(tokenizer, self.skip_special, true, out),
+            TokenDecoder::Window(tokenizer) => self.window.advance(tokenizer, self.skip_special_tokens, true, out),
         }
     }
 }
@@ -91,39 +92,40 @@ fn visible_bytes<'a>(table: &'a TokenTable, id: TokenId, at_start: &mut bool) ->
     bytes
 }
 
-impl Window {
-    fn advance(&mut self, tokenizer: &Tokenizer, skip_special: bool, last: bool, out: &mut String) {
-        // A decoder that fails on these ids shows nothing for them; the ids themselves were valid.
-        let decode = |ids: &[TokenId]| tokenizer.decode(ids, skip_special).unwrap_or_default();
-        let before = decode(&self.ids[..self.shown]);
-        let now = decode(&self.ids);
-        let waiting = self.ids.len() - self.shown;
-        if now.ends_with('\u{FFFD}') && !last && waiting < WINDOW_TOKENS_MAX {
+impl DecodeWindow {
+    fn advance(&mut self, tokenizer: &Tokenizer, skip_special_tokens: bool, is_final: bool, out: &mut String) {
+        // The IDs are valid, so a decoder error yields no text instead of failing the request.
+        let decode = |ids: &[TokenId]| tokenizer.decode(ids, skip_special_tokens).unwrap_or_default();
+        let prefix_text = decode(&self.ids[..self.read_offset]);
+        let full_text = decode(&self.ids);
+        let pending = self.ids.len() - self.read_offset;
+        if full_text.ends_with('\u{FFFD}') && !is_final && pending < MAX_WINDOW_TOKENS {
             return;
         }
-        let new = now.get(before.len()..).unwrap_or("");
-        out.push_str(new);
-        if !new.is_empty() {
-            // What was just shown is context enough for what comes next.
-            self.ids.drain(..self.shown);
+        let new_text = full_text.get(prefix_text.len()..).unwrap_or("");
+        out.push_str(new_text);
+        if !new_text.is_empty() {
+            // The tokens just emitted are enough context for the next ones.
+            self.ids.drain(..self.read_offset);
         }
-        self.shown = self.ids.len();
+        self.read_offset = self.ids.len();
     }
 }
 
-/// Appends the valid text of `tail` and `bytes` to `out` and leaves an unfinished character in `tail`.
-fn append_utf8(tail: &mut Vec<u8>, bytes: &[u8], out: &mut String) {
+/// Decodes `partial_char` plus `bytes` into `out`, leaving an incomplete character in
+/// `partial_char`.
+fn append_utf8(partial_char: &mut Vec<u8>, bytes: &[u8], out: &mut String) {
     if bytes.is_empty() {
         return;
     }
-    if tail.is_empty()
+    if partial_char.is_empty()
         && let Ok(text) = std::str::from_utf8(bytes)
     {
         out.push_str(text);
         return;
     }
-    tail.extend_from_slice(bytes);
-    let joined = std::mem::take(tail);
+    partial_char.extend_from_slice(bytes);
+    let joined = std::mem::take(partial_char);
     let mut chunks = joined.utf8_chunks().peekable();
     while let Some(chunk) = chunks.next() {
         out.push_str(chunk.valid());
@@ -133,7 +135,7 @@ fn append_utf8(tail: &mut Vec<u8>, bytes: &[u8], out: &mut String) {
         }
         let unfinished = std::str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none());
         if unfinished && chunks.peek().is_none() {
-            tail.extend_from_slice(invalid);
+            partial_char.extend_from_slice(invalid);
         } else {
             out.push('\u{FFFD}');
         }
@@ -148,7 +150,7 @@ mod tests {
     use crate::fixtures;
 
     fn decode(ids: &[TokenId]) -> String {
-        let mut detokenizer = Detokenizer::new(fixtures::decoding(), true);
+        let mut detokenizer = Detokenizer::new(fixtures::decoder(), true);
         let mut text = String::new();
         for id in ids {
             detokenizer.push(*id, &mut text);
@@ -158,10 +160,10 @@ mod tests {
     }
 
     #[test]
-    fn txt_01_characters_over_tokens_come_out_whole() {
+    fn multi_token_characters_are_emitted_intact() {
         let text = "삼겹살🙂é";
-        let ids: Vec<_> = text.bytes().map(fixtures::byte).collect();
-        let mut detokenizer = Detokenizer::new(fixtures::decoding(), true);
+        let ids: Vec<_> = text.bytes().map(fixtures::byte_token).collect();
+        let mut detokenizer = Detokenizer::new(fixtures::decoder(), true);
         let mut out = String::new();
         for id in &ids {
             detokenizer.push(*id, &mut out);
@@ -169,41 +171,41 @@ mod tests {
         }
         assert_eq!(out, text);
         assert_eq!(decode(&ids[..ids.len() - 1]), "삼겹살🙂\u{FFFD}");
-        assert_eq!(decode(&[fixtures::byte(0xFF), fixtures::byte(b'a')]), "\u{FFFD}a");
+        assert_eq!(decode(&[fixtures::byte_token(0xFF), fixtures::byte_token(b'a')]), "\u{FFFD}a");
     }
 
     #[test]
-    fn txt_04_special_tokens_show_only_when_asked() {
-        let ids = [fixtures::byte(b'a'), fixtures::IM_END];
+    fn special_tokens_are_emitted_only_on_request() {
+        let ids = [fixtures::byte_token(b'a'), fixtures::IM_END];
         assert_eq!(decode(&ids), "a");
-        let mut shown = Detokenizer::new(fixtures::decoding(), false);
+        let mut detokenizer = Detokenizer::new(fixtures::decoder(), false);
         let mut out = String::new();
-        ids.iter().for_each(|id| shown.push(*id, &mut out));
+        ids.iter().for_each(|id| detokenizer.push(*id, &mut out));
         assert_eq!(out, "a<|im_end|>");
     }
 
     #[test]
-    fn a_window_decoder_gives_the_same_text_as_one_decode() {
+    fn window_decoder_matches_batch_decoding() {
         let tokenizer = fixtures::sentencepiece_tokenizer();
         let ids: Vec<_> = ["\u{2581}hi", "\u{2581}hi", "<0xC3>", "<0xA9>", "\u{2581}hi"]
             .iter()
             .map(|token| tokenizer.token_to_id(token).expect("in the vocabulary"))
             .collect();
-        let whole = tokenizer.decode(&ids, true).expect("decodes");
-        for decoding in [Decoding::Window(Box::new(tokenizer.clone())), Decoding::new(&tokenizer)] {
-            let mut detokenizer = Detokenizer::new(Arc::new(decoding), true);
+        let expected = tokenizer.decode(&ids, true).expect("decodes");
+        for decoder in [TokenDecoder::Window(Box::new(tokenizer.clone())), TokenDecoder::new(&tokenizer)] {
+            let mut detokenizer = Detokenizer::new(Arc::new(decoder), true);
             let mut out = String::new();
             ids.iter().for_each(|id| detokenizer.push(*id, &mut out));
             detokenizer.finish(&mut out);
-            assert_eq!(out, whole);
+            assert_eq!(out, expected);
             assert_eq!(out, "hi hié hi");
         }
     }
 
     proptest! {
         #[test]
-        fn joined_pieces_equal_the_lossy_text_of_all_bytes(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            let ids: Vec<_> = bytes.iter().map(|byte| fixtures::byte(*byte)).collect();
+        fn incremental_output_matches_lossy_utf8_decoding(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+            let ids: Vec<_> = bytes.iter().map(|byte| fixtures::byte_token(*byte)).collect();
             prop_assert_eq!(decode(&ids), String::from_utf8_lossy(&bytes).into_owned());
         }
     }

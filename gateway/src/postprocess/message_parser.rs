@@ -1,84 +1,82 @@
-//! The parts of a chat answer: thoughts first, then text and tool calls.
+//! Splits chat output into reasoning, content and tool calls.
 //!
-//! Behind the stop search, so that a stop text ends an answer wherever it stands. Without rules, all is text.
+//! Runs after stop string matching, so a stop string ends the output in any of the three.
 
-use super::Finish;
-use super::Piece;
-use super::reasoning_parser::ReasoningRules;
-use super::reasoning_parser::Thoughts;
-use super::tool_parsers::ToolRules;
-use super::tool_parsers::ToolText;
+use super::ChoiceFinishReason;
+use super::ChoiceDelta;
+use super::reasoning_parser::ReasoningConfig;
+use super::reasoning_parser::ReasoningParser;
+use super::tool_parsers::ToolParserConfig;
+use super::tool_parsers::ToolCallExtractor;
 
-/// How the text of a request's answers is read.
+/// The parsers of a request. By default, all output is content.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct MessageRules {
-    /// Part the thoughts from the answer.
-    pub reasoning: Option<ReasoningRules>,
-    /// Read tool calls.
-    pub tools: Option<ToolRules>,
+pub struct MessageParserConfig {
+    /// Enables reasoning extraction.
+    pub reasoning: Option<ReasoningConfig>,
+    /// Enables tool call parsing.
+    pub tools: Option<ToolParserConfig>,
 }
 
-impl MessageRules {
-    /// The marks that an answer is searched for.
+impl MessageParserConfig {
+    /// Returns the tags that the enabled parsers scan for.
     #[must_use]
-    pub fn marks(&self) -> Vec<&'static str> {
-        let reasoning = self.reasoning.iter().flat_map(|rules| rules.format.marks());
-        reasoning.chain(self.tools.iter().flat_map(|rules| rules.format.marks())).copied().collect()
+    pub fn tags(&self) -> Vec<&'static str> {
+        let reasoning = self.reasoning.iter().flat_map(|config| config.format.tags());
+        reasoning.chain(self.tools.iter().flat_map(|config| config.format.tags())).copied().collect()
     }
 }
 
-/// One answer while it grows.
+/// Parsing state of one choice.
 #[derive(Debug)]
-pub(super) struct Message {
-    thoughts: Option<Thoughts>,
-    tools: Option<ToolText>,
+pub(super) struct MessageParser {
+    reasoning: Option<ReasoningParser>,
+    tools: Option<ToolCallExtractor>,
 }
 
-impl Message {
-    /// An answer without text.
-    pub(super) fn new(rules: &MessageRules) -> Self {
-        Self { thoughts: rules.reasoning.map(Thoughts::new), tools: rules.tools.as_ref().map(ToolText::new) }
+impl MessageParser {
+    pub(super) fn new(config: &MessageParserConfig) -> Self {
+        Self { reasoning: config.reasoning.map(ReasoningParser::new), tools: config.tools.as_ref().map(ToolCallExtractor::new) }
     }
 
-    /// Tokens of its thoughts.
     pub(super) fn reasoning_tokens(&self) -> u64 {
-        self.thoughts.as_ref().map_or(0, Thoughts::tokens)
+        self.reasoning.as_ref().map_or(0, ReasoningParser::num_tokens)
     }
 
-    /// A token comes whose text begins at this byte.
-    pub(super) fn token(&mut self, start: usize) {
-        if let Some(thoughts) = &mut self.thoughts {
-            thoughts.token(start);
+    /// Records a token that starts at byte offset `start`.
+    pub(super) fn record_token(&mut self, start: usize) {
+        if let Some(reasoning) = &mut self.reasoning {
+            reasoning.record_token(start);
         }
     }
 
-    /// Reads on. True when the answer may say no more.
-    pub(super) fn push(&mut self, text: &str, piece: &mut Piece) -> bool {
-        let Some(thoughts) = self.thoughts.as_mut().filter(|thoughts| !thoughts.over()) else {
-            return self.speak(text, piece);
+    /// Returns true if the choice must end because its only allowed tool call is complete.
+    pub(super) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
+        let Some(reasoning) = self.reasoning.as_mut().filter(|reasoning| !reasoning.is_done()) else {
+            return self.push_content(text, delta);
         };
-        let mut spoken = String::new();
-        thoughts.push(text, piece, &mut spoken);
-        self.speak(&spoken, piece)
+        let mut content = String::new();
+        reasoning.push(text, delta, &mut content);
+        self.push_content(&content, delta)
     }
 
-    /// The text is over, by `finish`; says what the client is told. An answer that was cut has what was there.
-    pub(super) fn finish(&mut self, finish: Finish, piece: &mut Piece) -> Finish {
-        if let Some(thoughts) = &mut self.thoughts {
-            let mut spoken = String::new();
-            thoughts.finish(piece, &mut spoken);
-            self.speak(&spoken, piece);
+    /// Flushes the parsers and returns the finish reason to report.
+    pub(super) fn finish(&mut self, finish: ChoiceFinishReason, delta: &mut ChoiceDelta) -> ChoiceFinishReason {
+        if let Some(reasoning) = &mut self.reasoning {
+            let mut content = String::new();
+            reasoning.finish(delta, &mut content);
+            self.push_content(&content, delta);
         }
-        let cut = finish == Finish::Length;
-        let calls = self.tools.as_mut().is_some_and(|tools| tools.finish(cut, piece));
-        if calls && !cut { Finish::ToolCalls } else { finish }
+        let truncated = finish == ChoiceFinishReason::Length;
+        let has_calls = self.tools.as_mut().is_some_and(|tools| tools.finish(truncated, delta));
+        if has_calls && !truncated { ChoiceFinishReason::ToolCalls } else { finish }
     }
 
-    fn speak(&mut self, text: &str, piece: &mut Piece) -> bool {
+    fn push_content(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         match &mut self.tools {
-            Some(tools) => tools.push(text, piece),
+            Some(tools) => tools.push(text, delta),
             None => {
-                piece.text.push_str(text);
+                delta.text.push_str(text);
                 false
             }
         }

@@ -1,7 +1,7 @@
-//! From tokens to the text a client reads. Pure: no I/O, no clock, no randomness.
+//! Converts output tokens into text, reasoning and tool calls.
 //!
-//! One rule holds for everything here: cut the same tokens into frames in any way, and the text, the
-//! log-probabilities, the finish reasons and the counts come out the same.
+//! Invariant: text, logprobs, finish reasons and token counts do not depend on how the tokens are
+//! split into frames.
 
 pub mod delta;
 pub mod choice;
@@ -15,23 +15,23 @@ pub mod token_table;
 pub mod tool_parsers;
 pub mod usage;
 
-pub use delta::CallPiece;
-pub use choice::ChoiceText;
-pub use delta::Finish;
-pub use delta::Piece;
-pub use choice::TextRules;
-pub use delta::TokenEntry;
+pub use delta::ToolCallDelta;
+pub use choice::ChoiceDecoder;
+pub use delta::ChoiceFinishReason;
+pub use delta::ChoiceDelta;
+pub use choice::PostprocessConfig;
+pub use delta::LogprobEntry;
 pub use detokenize::Detokenizer;
-pub use aggregator::Answer;
-pub use aggregator::Answers;
-pub use aggregator::FrameFault;
+pub use aggregator::ChoiceOutput;
+pub use aggregator::FrameDecoder;
+pub use aggregator::FrameError;
 pub use aggregator::ToolCall;
-pub use aggregator::Transcript;
-pub use message_parser::MessageRules;
-pub use token_table::Decoding;
+pub use aggregator::AggregatedOutput;
+pub use message_parser::MessageParserConfig;
+pub use token_table::TokenDecoder;
 pub use usage::Usage;
 
-/// The name of no parser.
+/// An unrecognized tool call or reasoning parser name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("there is no parser of this name")]
+#[error("unknown parser name")]
 pub struct UnknownParser;

@@ -1,8 +1,7 @@
-//! What a model thinks before it answers: the text between `<think>` and `</think>`.
+//! Extracts reasoning, such as the text between `<think>` and `</think>`.
 //!
-//! A template may have opened the thoughts in the prompt; otherwise they are there only when the answer begins with the
-//! opening mark. White space around the marks belongs to neither side, as in the templates that write thoughts back
-//! into a prompt.
+//! The opening tag must end the prompt or start the output. Whitespace around the tags is dropped,
+//! matching the templates that render reasoning back into a prompt.
 
 use std::collections::VecDeque;
 use std::str::FromStr;
@@ -10,49 +9,49 @@ use std::str::FromStr;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::Piece;
+use super::ChoiceDelta;
 use super::UnknownParser;
-use super::tag_scanner::Marks;
+use super::tag_scanner::TagScanner;
 
-/// A way to mark thoughts.
+/// How a model delimits reasoning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReasoningFormat {
-    /// `<think>`; the answer begins with thoughts whether or not it says so: DeepSeek R1.
+    /// `<think>`, with an optional opening tag: DeepSeek R1.
     DeepseekR1,
-    /// `<think>`, in the answer or at the end of the prompt: Qwen 3, QwQ, SmolLM 3 and most others.
+    /// `<think>`, in the output or at the end of the prompt: Qwen 3, QwQ, SmolLM 3 and most others.
     Qwen3,
     /// `[THINK]`: Magistral, Ministral.
     Mistral,
 }
 
 impl ReasoningFormat {
-    /// All, by the names that vLLM gives them.
+    /// All formats, with their vLLM names.
     pub const NAMES: [(&str, Self); 3] =
         [("deepseek_r1", Self::DeepseekR1), ("qwen3", Self::Qwen3), ("mistral", Self::Mistral)];
 
-    /// The way that a chat template knows, if any.
+    /// Detects the format from a chat template's source.
     #[must_use]
-    pub fn of_template(source: &str) -> Option<Self> {
+    pub fn from_template(source: &str) -> Option<Self> {
         let known = [("<think>", Self::Qwen3), ("[THINK]", Self::Mistral)];
-        known.into_iter().find(|(mark, _)| source.contains(mark)).map(|(_, format)| format)
+        known.into_iter().find(|(tag, _)| source.contains(tag)).map(|(_, format)| format)
     }
 
-    /// The opening and the closing mark.
+    /// Returns the opening and closing tags.
     #[must_use]
-    pub const fn marks(self) -> &'static [&'static str; 2] {
+    pub const fn tags(self) -> &'static [&'static str; 2] {
         match self {
             Self::DeepseekR1 | Self::Qwen3 => &["<think>", "</think>"],
             Self::Mistral => &["[THINK]", "[/THINK]"],
         }
     }
 
-    /// True when an answer to this prompt begins inside the thoughts.
+    /// Whether the output for `prompt` starts inside the reasoning block.
     #[must_use]
-    pub fn begun_by(self, prompt: &str) -> bool {
-        let [open, close] = self.marks();
+    pub fn starts_in_reasoning(self, prompt: &str) -> bool {
+        let [open_tag, close_tag] = self.tags();
         let prompt = prompt.trim_end();
-        prompt.ends_with(open) || (self == Self::DeepseekR1 && !prompt.ends_with(close))
+        prompt.ends_with(open_tag) || (self == Self::DeepseekR1 && !prompt.ends_with(close_tag))
     }
 }
 
@@ -64,178 +63,174 @@ impl FromStr for ReasoningFormat {
     }
 }
 
-/// How the thoughts of a request's answers are read.
+/// Reasoning parser settings of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReasoningRules {
-    /// How the model marks them.
+pub struct ReasoningConfig {
+    /// The model's reasoning tags.
     pub format: ReasoningFormat,
-    /// The prompt has opened them.
-    pub begun: bool,
+    /// The output starts with reasoning even without an opening tag.
+    pub starts_in_reasoning: bool,
 }
 
-/// The thoughts of one answer while it grows.
+/// Streaming reasoning parser for one choice.
 #[derive(Debug)]
-pub(super) struct Thoughts {
-    /// An answer without an opening mark begins with thoughts all the same.
-    begun: bool,
-    place: Place,
-    open: Marks,
-    close: Marks,
-    /// What is shown only when more follows.
-    held: String,
-    /// Bytes read.
-    read: usize,
-    tokens: TokenCount,
+pub(super) struct ReasoningParser {
+    starts_in_reasoning: bool,
+    state: ParserState,
+    open_tag: TagScanner,
+    close_tag: TagScanner,
+    /// Text that is buffered until later input determines whether to emit it.
+    pending: String,
+    bytes_read: usize,
+    counter: ReasoningTokenCounter,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// Nothing but white space yet, or the beginning of a mark.
-    Before,
-    /// Behind the opening mark; white space is left out until the first thought.
-    Opened,
-    Inside,
-    /// Behind the closing mark; white space is left out until the answer.
-    Closed,
-    Over,
+enum ParserState {
+    /// Only whitespace or a partial opening tag so far.
+    Start,
+    /// Skipping whitespace before the reasoning.
+    AfterOpenTag,
+    Reasoning,
+    /// Skipping whitespace before the content.
+    AfterCloseTag,
+    Content,
 }
 
-/// Counts the tokens whose text begins within the thoughts, the closing mark included.
+/// Counts tokens that start inside the reasoning block, including its closing tag.
 #[derive(Debug, Default)]
-struct TokenCount {
+struct ReasoningTokenCounter {
     count: u64,
-    /// Where tokens begin whose text has not been read.
+    /// Byte offsets of tokens that have not been parsed yet.
     starts: VecDeque<usize>,
 }
 
-impl Thoughts {
-    /// An answer without text.
-    pub(super) fn new(rules: ReasoningRules) -> Self {
-        let marks = rules.format.marks();
+impl ReasoningParser {
+    pub(super) fn new(config: ReasoningConfig) -> Self {
+        let tags = config.format.tags();
         Self {
-            begun: rules.begun,
-            place: Place::Before,
-            open: Marks::new(&marks[..1]),
-            close: Marks::new(&marks[1..]),
-            held: String::new(),
-            read: 0,
-            tokens: TokenCount::default(),
+            starts_in_reasoning: config.starts_in_reasoning,
+            state: ParserState::Start,
+            open_tag: TagScanner::new(&tags[..1]),
+            close_tag: TagScanner::new(&tags[1..]),
+            pending: String::new(),
+            bytes_read: 0,
+            counter: ReasoningTokenCounter::default(),
         }
     }
 
-    /// True when all that follows is the answer.
-    pub(super) fn over(&self) -> bool {
-        self.place == Place::Over
+    /// Whether all remaining output is content.
+    pub(super) fn is_done(&self) -> bool {
+        self.state == ParserState::Content
     }
 
-    /// Tokens of the thoughts so far.
-    pub(super) fn tokens(&self) -> u64 {
-        self.tokens.count
+    pub(super) fn num_tokens(&self) -> u64 {
+        self.counter.count
     }
 
-    /// A token comes whose text begins at this byte of the answer.
-    pub(super) fn token(&mut self, start: usize) {
-        if matches!(self.place, Place::Before | Place::Opened | Place::Inside) {
-            self.tokens.starts.push_back(start);
+    /// Records a token that starts at byte offset `start`.
+    pub(super) fn record_token(&mut self, start: usize) {
+        if matches!(self.state, ParserState::Start | ParserState::AfterOpenTag | ParserState::Reasoning) {
+            self.counter.starts.push_back(start);
         }
     }
 
-    /// Reads on, and appends to `spoken` what is no thought.
-    pub(super) fn push(&mut self, text: &str, piece: &mut Piece, spoken: &mut String) {
-        for (at, c) in text.char_indices() {
-            if self.over() {
-                spoken.push_str(&text[at..]);
+    /// Appends reasoning to `delta` and everything else to `content`.
+    pub(super) fn push(&mut self, text: &str, delta: &mut ChoiceDelta, content: &mut String) {
+        for (offset, c) in text.char_indices() {
+            if self.is_done() {
+                content.push_str(&text[offset..]);
                 break;
             }
-            self.read += c.len_utf8();
-            self.take(c, piece, spoken);
+            self.bytes_read += c.len_utf8();
+            self.push_char(c, delta, content);
         }
-        self.tokens.read(self.read);
+        self.counter.advance_to(self.bytes_read);
     }
 
-    /// The text is over.
-    pub(super) fn finish(&mut self, piece: &mut Piece, spoken: &mut String) {
-        match self.place {
-            Place::Before => {
-                self.open.finish(&mut self.held);
-                self.begin(piece, spoken);
+    /// Flushes buffered text at the end of the output.
+    pub(super) fn finish(&mut self, delta: &mut ChoiceDelta, content: &mut String) {
+        match self.state {
+            ParserState::Start => {
+                self.open_tag.finish(&mut self.pending);
+                self.start_without_tag(delta, content);
             }
-            Place::Opened | Place::Inside => {
+            ParserState::AfterOpenTag | ParserState::Reasoning => {
                 let mut text = String::new();
-                self.close.finish(&mut text);
-                self.think(&text, piece);
+                self.close_tag.finish(&mut text);
+                self.push_reasoning(&text, delta);
             }
-            Place::Closed | Place::Over => {}
+            ParserState::AfterCloseTag | ParserState::Content => {}
         }
     }
 
-    fn take(&mut self, c: char, piece: &mut Piece, spoken: &mut String) {
-        match self.place {
-            Place::Before => {
-                if self.open.push(c, &mut self.held).is_some() {
-                    self.held.clear();
-                    self.place = Place::Opened;
-                } else if !self.held.trim_start().is_empty() {
-                    self.open.finish(&mut self.held);
-                    self.begin(piece, spoken);
+    fn push_char(&mut self, c: char, delta: &mut ChoiceDelta, content: &mut String) {
+        match self.state {
+            ParserState::Start => {
+                if self.open_tag.push(c, &mut self.pending).is_some() {
+                    self.pending.clear();
+                    self.state = ParserState::AfterOpenTag;
+                } else if !self.pending.trim_start().is_empty() {
+                    self.open_tag.finish(&mut self.pending);
+                    self.start_without_tag(delta, content);
                 }
             }
-            Place::Opened | Place::Inside => {
+            ParserState::AfterOpenTag | ParserState::Reasoning => {
                 let mut text = String::new();
-                let closed = self.close.push(c, &mut text).is_some();
-                self.think(&text, piece);
+                let closed = self.close_tag.push(c, &mut text).is_some();
+                self.push_reasoning(&text, delta);
                 if closed {
-                    self.held.clear();
-                    self.place = Place::Closed;
-                    self.tokens.end(self.read);
+                    self.pending.clear();
+                    self.state = ParserState::AfterCloseTag;
+                    self.counter.end(self.bytes_read);
                 }
             }
-            Place::Closed if c.is_whitespace() => {}
-            Place::Closed | Place::Over => {
-                self.place = Place::Over;
-                spoken.push(c);
+            ParserState::AfterCloseTag if c.is_whitespace() => {}
+            ParserState::AfterCloseTag | ParserState::Content => {
+                self.state = ParserState::Content;
+                content.push(c);
             }
         }
     }
 
-    /// There is no opening mark: `held` are thoughts or the answer.
-    fn begin(&mut self, piece: &mut Piece, spoken: &mut String) {
-        let held = std::mem::take(&mut self.held);
-        if self.begun {
-            self.place = Place::Opened;
-            held.chars().for_each(|c| self.take(c, piece, spoken));
+    /// Replays the buffered text as reasoning or content.
+    fn start_without_tag(&mut self, delta: &mut ChoiceDelta, content: &mut String) {
+        let pending = std::mem::take(&mut self.pending);
+        if self.starts_in_reasoning {
+            self.state = ParserState::AfterOpenTag;
+            pending.chars().for_each(|c| self.push_char(c, delta, content));
         } else {
-            self.place = Place::Over;
-            self.tokens = TokenCount::default();
-            spoken.push_str(&held);
+            self.state = ParserState::Content;
+            self.counter = ReasoningTokenCounter::default();
+            content.push_str(&pending);
         }
     }
 
-    fn think(&mut self, text: &str, piece: &mut Piece) {
+    fn push_reasoning(&mut self, text: &str, delta: &mut ChoiceDelta) {
         for c in text.chars() {
             if !c.is_whitespace() {
-                piece.reasoning.push_str(&self.held);
-                piece.reasoning.push(c);
-                self.held.clear();
-                self.place = Place::Inside;
-            } else if self.place == Place::Inside {
-                self.held.push(c);
+                delta.reasoning.push_str(&self.pending);
+                delta.reasoning.push(c);
+                self.pending.clear();
+                self.state = ParserState::Reasoning;
+            } else if self.state == ParserState::Reasoning {
+                self.pending.push(c);
             }
         }
     }
 }
 
-impl TokenCount {
-    fn read(&mut self, bytes: usize) {
-        while self.starts.front().is_some_and(|start| *start < bytes) {
+impl ReasoningTokenCounter {
+    fn advance_to(&mut self, offset: usize) {
+        while self.starts.front().is_some_and(|start| *start < offset) {
             self.starts.pop_front();
             self.count += 1;
         }
     }
 
-    /// The thoughts end here.
-    fn end(&mut self, bytes: usize) {
-        self.read(bytes);
+    /// Stops counting at `offset`.
+    fn end(&mut self, offset: usize) {
+        self.advance_to(offset);
         self.starts.clear();
     }
 }
@@ -244,37 +239,37 @@ impl TokenCount {
 mod tests {
     use super::*;
 
-    /// Thoughts, answer and tokens of the thoughts, a token for each character.
-    fn read(format: ReasoningFormat, prompt: &str, text: &str) -> (String, String, u64) {
-        let mut thoughts = Thoughts::new(ReasoningRules { format, begun: format.begun_by(prompt) });
-        let (mut piece, mut spoken) = (Piece::default(), String::new());
-        for (at, c) in text.char_indices() {
-            thoughts.token(at);
-            thoughts.push(c.encode_utf8(&mut [0; 4]), &mut piece, &mut spoken);
+    /// Returns the reasoning, content and reasoning token count, with one token per character.
+    fn parse(format: ReasoningFormat, prompt: &str, text: &str) -> (String, String, u64) {
+        let mut parser = ReasoningParser::new(ReasoningConfig { format, starts_in_reasoning: format.starts_in_reasoning(prompt) });
+        let (mut delta, mut content) = (ChoiceDelta::default(), String::new());
+        for (offset, c) in text.char_indices() {
+            parser.record_token(offset);
+            parser.push(c.encode_utf8(&mut [0; 4]), &mut delta, &mut content);
         }
-        thoughts.finish(&mut piece, &mut spoken);
-        (piece.reasoning, spoken, thoughts.tokens())
+        parser.finish(&mut delta, &mut content);
+        (delta.reasoning, content, parser.num_tokens())
     }
 
     #[test]
-    fn thoughts_are_what_stands_between_the_marks() {
+    fn extracts_reasoning_between_tags() {
         use ReasoningFormat::DeepseekR1;
         use ReasoningFormat::Mistral;
         use ReasoningFormat::Qwen3;
-        let marked = "<think>\nhm <b>\n</think>\n\nYes. </think>";
+        let tagged = "<think>\nhm <b>\n</think>\n\nYes. </think>";
         let cases = [
-            (Qwen3, "", marked, ("hm <b>", "Yes. </think>", 23)),
+            (Qwen3, "", tagged, ("hm <b>", "Yes. </think>", 23)),
             (Qwen3, "a<think>\n", "hm</think> Yes", ("hm", "Yes", 10)),
             (Qwen3, "a<think>\n", "</think>Yes", ("", "Yes", 8)),
             (Qwen3, "a<think></think>", " <thin air", ("", " <thin air", 0)),
             (Qwen3, "", "\n<think>cut </thi", ("cut </thi", "", 17)),
             (Qwen3, "", "<thi", ("", "<thi", 0)),
             (DeepseekR1, "", "hm</think>Yes", ("hm", "Yes", 10)),
-            (DeepseekR1, "", marked, ("hm <b>", "Yes. </think>", 23)),
+            (DeepseekR1, "", tagged, ("hm <b>", "Yes. </think>", 23)),
             (Mistral, "", "[THINK]hm[/THINK]Yes", ("hm", "Yes", 17)),
         ];
-        for (format, prompt, text, (thought, said, tokens)) in cases {
-            assert_eq!(read(format, prompt, text), (thought.into(), said.into(), tokens), "{format:?} {text:?}");
+        for (format, prompt, text, (reasoning, content, tokens)) in cases {
+            assert_eq!(parse(format, prompt, text), (reasoning.into(), content.into(), tokens), "{format:?} {text:?}");
         }
     }
 }

@@ -1,48 +1,47 @@
-//! Finds marks such as `<tool_call>` in text that comes character by character.
+//! Finds tags such as `<tool_call>` in a character stream.
 //!
-//! What may be the beginning of a mark is held back until it is known: at most a mark's length. No mark repeats its
-//! first character, so a beginning that fails never hides another one.
+//! Buffers at most one partial tag. No tag repeats its first character, so a failed match needs no
+//! backtracking.
 
-/// A search for the first of some marks.
 #[derive(Debug)]
-pub(super) struct Marks {
-    marks: &'static [&'static str],
-    held: String,
+pub(super) struct TagScanner {
+    tags: &'static [&'static str],
+    pending: String,
 }
 
-impl Marks {
-    /// A search for any of `marks`. None of them is the beginning of another.
-    pub(super) const fn new(marks: &'static [&'static str]) -> Self {
-        Self { marks, held: String::new() }
+impl TagScanner {
+    /// No tag may be a prefix of another.
+    pub(super) const fn new(tags: &'static [&'static str]) -> Self {
+        Self { tags, pending: String::new() }
     }
 
-    /// Takes the next character and appends to `out` what is certainly before any mark. The number of the mark that is
-    /// complete, if one is.
+    /// Appends text that cannot be part of a tag to `out`. Returns the index of the tag that `c`
+    /// completes, if any.
     pub(super) fn push(&mut self, c: char, out: &mut String) -> Option<usize> {
-        self.held.push(c);
-        if !self.begins() {
-            self.held.pop();
-            out.push_str(&self.held);
-            self.held.clear();
-            self.held.push(c);
-            if !self.begins() {
-                self.held.clear();
+        self.pending.push(c);
+        if !self.is_tag_prefix() {
+            self.pending.pop();
+            out.push_str(&self.pending);
+            self.pending.clear();
+            self.pending.push(c);
+            if !self.is_tag_prefix() {
+                self.pending.clear();
                 out.push(c);
             }
         }
-        let found = self.marks.iter().position(|mark| *mark == self.held)?;
-        self.held.clear();
+        let found = self.tags.iter().position(|tag| *tag == self.pending)?;
+        self.pending.clear();
         Some(found)
     }
 
-    /// Appends what was held back: the text is over.
+    /// Flushes a partial tag at the end of the output.
     pub(super) fn finish(&mut self, out: &mut String) {
-        out.push_str(&self.held);
-        self.held.clear();
+        out.push_str(&self.pending);
+        self.pending.clear();
     }
 
-    fn begins(&self) -> bool {
-        self.marks.iter().any(|mark| mark.starts_with(&self.held))
+    fn is_tag_prefix(&self) -> bool {
+        self.tags.iter().any(|tag| tag.starts_with(&self.pending))
     }
 }
 
@@ -51,12 +50,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_found_behind_its_own_beginnings() {
-        let mut marks = Marks::new(&["<a>", "<bc>"]);
+    fn finds_tag_after_failed_partial_match() {
+        let mut scanner = TagScanner::new(&["<a>", "<bc>"]);
         let mut out = String::new();
-        let found: Vec<_> = "x<<a>y<b<bc>z<a".chars().filter_map(|c| marks.push(c, &mut out)).collect();
+        let found: Vec<_> = "x<<a>y<b<bc>z<a".chars().filter_map(|c| scanner.push(c, &mut out)).collect();
         assert_eq!((out.as_str(), found.as_slice()), ("x<y<bz", [0, 1].as_slice()));
-        marks.finish(&mut out);
+        scanner.finish(&mut out);
         assert_eq!(out, "x<y<bz<a");
     }
 }

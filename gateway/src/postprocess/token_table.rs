@@ -1,22 +1,22 @@
-//! The bytes of every token of a vocabulary, worked out once per model.
+//! Precomputed token-to-bytes table.
 //!
-//! Byte-level BPE and SentencePiece-style tokenizers decode token by token, so a table answers. Any other
-//! decoder looks at its neighbours and is asked for whole windows of tokens ([`Decoding::Window`]).
+//! Byte-level BPE and SentencePiece-style tokenizers decode each token independently.
+//! Context-dependent decoders fall back to [`TokenDecoder::Window`].
 
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-/// How a model's tokens become bytes.
+/// Maps a model's tokens to bytes.
 #[derive(Debug)]
-pub enum Decoding {
-    /// Each token stands for fixed bytes.
+pub enum TokenDecoder {
+    /// Each token maps to fixed bytes.
     Table(TokenTable),
     /// The tokenizer's own decoder, over windows of tokens.
     Window(Box<Tokenizer>),
 }
 
-impl Decoding {
-    /// A table when the tokenizer's decoder allows one, windows otherwise.
+impl TokenDecoder {
+    /// Builds a table if the tokenizer's decoder is context-free.
     #[must_use]
     pub fn new(tokenizer: &Tokenizer) -> Self {
         match TokenTable::new(tokenizer) {
@@ -25,7 +25,7 @@ impl Decoding {
         }
     }
 
-    /// The bytes of one token on its own, for log-probabilities: special tokens show their text.
+    /// Returns the bytes of a single token for logprobs. Special tokens are not skipped.
     #[must_use]
     pub fn token_bytes(&self, id: TokenId) -> Vec<u8> {
         match self {
@@ -46,8 +46,8 @@ pub struct TokenTable {
     pub(super) strips_first_space: bool,
 }
 
-/// What a decoder does, as far as a table can do it.
-struct TableRule {
+/// The decoder steps that a table can reproduce.
+struct DecoderOptions {
     byte_level: bool,
     byte_fallback: bool,
     strips_first_space: bool,
@@ -57,7 +57,7 @@ impl TokenTable {
     /// The table of a tokenizer, or `None` when its decoder needs context.
     #[must_use]
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
-        let rule = TableRule::of(tokenizer)?;
+        let options = DecoderOptions::from_tokenizer(tokenizer)?;
         let added = tokenizer.get_added_tokens_decoder();
         let mut texts: Vec<(TokenId, String)> =
             tokenizer.get_vocab(true).into_iter().map(|(text, id)| (id, text)).collect();
@@ -67,11 +67,11 @@ impl TokenTable {
             bytes: Vec::with_capacity(size * 6),
             ends: Vec::with_capacity(size),
             special: vec![false; size],
-            strips_first_space: rule.strips_first_space,
+            strips_first_space: options.strips_first_space,
         };
         for (id, text) in texts {
             let index = id as usize;
-            // Ids without a token, and a second name of one id, get no bytes.
+            // Unassigned IDs get no bytes, and duplicate IDs are skipped.
             while table.ends.len() < index {
                 table.ends.push(table.bytes.len() as u32);
             }
@@ -83,14 +83,14 @@ impl TokenTable {
                     table.special[index] = token.special;
                     table.bytes.extend_from_slice(token.content.as_bytes());
                 }
-                None => rule.append(&text, &mut table.bytes),
+                None => options.append(&text, &mut table.bytes),
             }
             table.ends.push(table.bytes.len() as u32);
         }
         Some(table)
     }
 
-    /// The bytes of a token; none for an unknown id.
+    /// Returns the bytes of a token; empty for an unknown ID.
     #[must_use]
     pub fn bytes(&self, id: TokenId) -> &[u8] {
         let index = id as usize;
@@ -99,47 +99,47 @@ impl TokenTable {
         &self.bytes[start as usize..end as usize]
     }
 
-    /// True for control tokens, which are shown only when asked for.
+    /// Whether `id` is a special token.
     #[must_use]
     pub fn is_special(&self, id: TokenId) -> bool {
         self.special.get(id as usize).copied().unwrap_or(false)
     }
 }
 
-impl TableRule {
-    fn of(tokenizer: &Tokenizer) -> Option<Self> {
+impl DecoderOptions {
+    fn from_tokenizer(tokenizer: &Tokenizer) -> Option<Self> {
         let decoder = serde_json::to_value(tokenizer.get_decoder()?).ok()?;
-        let mut rule = Self { byte_level: false, byte_fallback: false, strips_first_space: false };
-        let mut spaces = false;
+        let mut options = Self { byte_level: false, byte_fallback: false, strips_first_space: false };
+        let mut uses_metaspace = false;
         let steps = match decoder.get("decoders").and_then(serde_json::Value::as_array) {
             Some(list) => list.clone(),
             None => vec![decoder],
         };
         for step in &steps {
             match step.get("type")?.as_str()? {
-                "ByteLevel" => rule.byte_level = true,
-                "ByteFallback" => rule.byte_fallback = true,
+                "ByteLevel" => options.byte_level = true,
+                "ByteFallback" => options.byte_fallback = true,
                 "Fuse" => {}
-                "Replace" if step["pattern"]["String"] == "\u{2581}" && step["content"] == " " => spaces = true,
+                "Replace" if step["pattern"]["String"] == "\u{2581}" && step["content"] == " " => uses_metaspace = true,
                 "Strip" if step["content"] == " " && step["start"] == 1 && step["stop"] == 0 => {
-                    rule.strips_first_space = true;
+                    options.strips_first_space = true;
                 }
                 "Metaspace" if step["replacement"] == "\u{2581}" => {
-                    spaces = true;
-                    rule.strips_first_space = step["prepend_scheme"] != "never";
+                    uses_metaspace = true;
+                    options.strips_first_space = step["prepend_scheme"] != "never";
                 }
                 _ => return None,
             }
         }
-        (rule.byte_level != spaces).then_some(rule)
+        (options.byte_level != uses_metaspace).then_some(options)
     }
 
     fn append(&self, text: &str, out: &mut Vec<u8>) {
         if self.byte_level {
             let start = out.len();
             for c in text.chars() {
-                let Some(byte) = byte_of(c) else {
-                    // A token outside the byte alphabet stands for itself.
+                let Some(byte) = char_to_byte(c) else {
+                    // A token outside the byte alphabet is copied verbatim.
                     out.truncate(start);
                     out.extend_from_slice(text.as_bytes());
                     return;
@@ -160,13 +160,14 @@ impl TableRule {
     }
 }
 
-/// Printable bytes stand for themselves in a byte-level vocabulary; the others are numbered from U+0100.
+/// Printable bytes map to themselves in a byte-level vocabulary; the others are numbered from
+/// U+0100.
 fn is_printable(byte: u8) -> bool {
     matches!(byte, b'!'..=b'~' | 0xA1..=0xAC | 0xAE..=0xFF)
 }
 
-/// The byte that a character of the byte-level alphabet stands for.
-fn byte_of(c: char) -> Option<u8> {
+/// Inverse of [`byte_to_char`].
+fn char_to_byte(c: char) -> Option<u8> {
     let code = c as u32;
     if code < 256 {
         return u8::try_from(code).ok().filter(|byte| is_printable(*byte));
@@ -174,9 +175,9 @@ fn byte_of(c: char) -> Option<u8> {
     (0..=255u8).filter(|byte| !is_printable(*byte)).nth(code as usize - 256)
 }
 
-/// The character that a byte is written as in a byte-level vocabulary.
+/// Maps a byte to GPT-2's byte-level alphabet.
 #[must_use]
-pub fn char_of(byte: u8) -> char {
+pub fn byte_to_char(byte: u8) -> char {
     if is_printable(byte) {
         return byte as char;
     }
@@ -190,20 +191,20 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn the_byte_alphabet_is_a_bijection() {
+    fn byte_alphabet_is_a_bijection() {
         for byte in 0..=255u8 {
-            assert_eq!(byte_of(char_of(byte)), Some(byte));
+            assert_eq!(char_to_byte(byte_to_char(byte)), Some(byte));
         }
-        assert_eq!(char_of(b' '), 'Ġ');
-        assert_eq!(char_of(b'\n'), 'Ċ');
+        assert_eq!(byte_to_char(b' '), 'Ġ');
+        assert_eq!(byte_to_char(b'\n'), 'Ċ');
     }
 
     #[test]
-    fn a_byte_level_vocabulary_gets_a_table() {
+    fn builds_table_for_byte_level_vocabulary() {
         let tokenizer = fixtures::tokenizer();
         let table = TokenTable::new(&tokenizer).expect("byte level");
         for byte in 0..=255u8 {
-            assert_eq!(table.bytes(fixtures::byte(byte)), [byte]);
+            assert_eq!(table.bytes(fixtures::byte_token(byte)), [byte]);
         }
         assert!(table.is_special(fixtures::IM_END));
         assert_eq!(table.bytes(fixtures::IM_END), b"<|im_end|>");
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sentencepiece_style_vocabulary_gets_a_table() {
+    fn builds_table_for_sentencepiece_vocabulary() {
         let tokenizer = fixtures::sentencepiece_tokenizer();
         let table = TokenTable::new(&tokenizer).expect("replace, fallback, fuse, strip");
         assert!(table.strips_first_space);

@@ -1,20 +1,20 @@
-//! What a request is charged for.
+//! Token usage accounting.
 
-/// Token counts of one HTTP request, all its prompts and choices together.
+/// Token counts of one HTTP request, summed over its prompts and choices.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Tokens in the prompts, each prompt once however many choices it has.
+    /// Each prompt is counted once, regardless of `n`.
     pub prompt_tokens: u64,
-    /// Of these, taken from a prefix cache instead of being computed.
+    /// Prompt tokens served from the prefix cache.
     pub cached_tokens: u64,
-    /// Tokens of the answers, the one that ended each included.
+    /// Output tokens, including stop tokens.
     pub completion_tokens: u64,
-    /// Of these, spent on thoughts.
+    /// The completion tokens spent on reasoning.
     pub reasoning_tokens: u64,
 }
 
 impl Usage {
-    /// Prompt and answers.
+    /// Prompt plus completion tokens.
     #[must_use]
     pub fn total_tokens(&self) -> u64 {
         self.prompt_tokens + self.completion_tokens

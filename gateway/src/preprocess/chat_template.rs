@@ -1,7 +1,8 @@
-//! Chat templates, rendered as Hugging Face renders them.
+//! Hugging Face-compatible chat template rendering.
 //!
-//! Jinja with `trim_blocks` and `lstrip_blocks`, Python's string methods, `raise_exception`, `strftime_now` and
-//! a `tojson` that writes like `json.dumps`. A template cannot reach anything but its arguments.
+//! Jinja with `trim_blocks`, `lstrip_blocks`, Python string methods, `raise_exception`,
+//! `strftime_now` and a `tojson` that matches `json.dumps`. Templates can access only their
+//! arguments.
 
 use std::io;
 use std::sync::atomic::AtomicBool;
@@ -24,13 +25,13 @@ use super::PromptError;
 use super::python_compat::JsonStyle;
 use super::python_compat::json_dumps;
 use super::python_compat::strftime;
-use super::python_compat::text_of;
+use super::python_compat::python_str;
 
-/// The name of the one template in its environment.
-const NAME: &str = "chat";
+const TEMPLATE_NAME: &str = "chat";
 
-/// Widest indentation that `tojson` writes. Fuel is charged only after a filter has allocated its result.
-const INDENT_MAX: usize = 16;
+/// Widest indentation that `tojson` writes. Fuel is charged only after a filter has allocated its
+/// result.
+const MAX_INDENT: usize = 16;
 
 /// Bounds on one rendering.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +44,7 @@ pub struct TemplateLimits {
 
 impl From<&Limits> for TemplateLimits {
     fn from(limits: &Limits) -> Self {
-        Self { fuel: limits.template_fuel, output_bytes: 2 * limits.body_size_max + (1 << 20) }
+        Self { fuel: limits.template_fuel, output_bytes: 2 * limits.max_body_size + (1 << 20) }
     }
 }
 
@@ -53,7 +54,7 @@ impl Default for TemplateLimits {
     }
 }
 
-/// A buffer that refuses to grow beyond `limit` bytes.
+/// A buffer that fails writes beyond `limit` bytes.
 struct BoundedOutput {
     bytes: Vec<u8>,
     limit: usize,
@@ -78,8 +79,8 @@ pub struct ChatTemplate {
     environment: Environment<'static>,
     bos_token: Option<String>,
     eos_token: Option<String>,
-    knows_developer: bool,
-    output_bytes_max: usize,
+    supports_developer_role: bool,
+    max_output_bytes: usize,
     has_hit_limit: AtomicBool,
 }
 
@@ -95,40 +96,41 @@ impl ChatTemplate {
         environment.set_fuel(Some(limits.fuel));
         // Debug mode copies the conversation into every error.
         environment.set_debug(false);
-        let bad = |error: Error| PromptError::Model { part: "chat template", reason: error.to_string() };
-        environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build().map_err(bad)?);
+        let model_error = |error: Error| PromptError::Model { part: "chat template", reason: error.to_string() };
+        environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build().map_err(model_error)?);
         environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
         environment.set_formatter(|out, _state, value| match value.as_str() {
             Some(text) => Ok(out.write_str(text)?),
-            None => Ok(out.write_str(&text_of(value))?),
+            None => Ok(out.write_str(&python_str(value))?),
         });
         environment.add_filter("tojson", tojson);
         environment.add_function("raise_exception", raise_exception);
         environment.add_function("strftime_now", strftime_now);
-        environment.add_template_owned(NAME, without_generation_tags(source)).map_err(bad)?;
+        environment.add_template_owned(TEMPLATE_NAME, without_generation_tags(source)).map_err(model_error)?;
         Ok(Self {
             environment,
             bos_token: bos_token.map(str::to_owned),
             eos_token: eos_token.map(str::to_owned),
-            knows_developer: source.contains("developer"),
-            output_bytes_max: limits.output_bytes,
+            supports_developer_role: source.contains("developer"),
+            max_output_bytes: limits.output_bytes,
             has_hit_limit: AtomicBool::new(false),
         })
     }
 
-    /// True when it has a word for the role `developer`; otherwise that role is the system's.
+    /// Whether the template mentions the `developer` role.
     #[must_use]
-    pub fn knows_developer(&self) -> bool {
-        self.knows_developer
+    pub fn supports_developer_role(&self) -> bool {
+        self.supports_developer_role
     }
 
-    /// Renders a conversation and opens the assistant's turn. `unix_s` is the time that `strftime_now` shows, in UTC.
+    /// Renders a conversation with the generation prompt. `unix_s` is the time that `strftime_now`
+    /// formats, in UTC.
     pub fn render(&self, conversation: &Conversation, unix_s: i64) -> Result<String, PromptError> {
         let template = self
             .environment
-            .get_template(NAME)
+            .get_template(TEMPLATE_NAME)
             .map_err(|error| PromptError::Model { part: "chat template", reason: error.to_string() })?;
-        let Conversation { messages, tools, variables } = conversation;
+        let Conversation { messages, tools, template_kwargs } = conversation;
         let context = context! {
             messages => Value::from(Serde(messages)),
             add_generation_prompt => true,
@@ -137,11 +139,11 @@ impl ChatTemplate {
             tools => if tools.is_empty() { Value::from(()) } else { Value::from(Serde(tools)) },
             documents => (),
             unix_s_now => unix_s,
-            ..if variables.is_null() { Value::from(Serde(json!({}))) } else { Value::from(Serde(variables)) }
+            ..if template_kwargs.is_null() { Value::from(Serde(json!({}))) } else { Value::from(Serde(template_kwargs)) }
         };
-        let mut output = BoundedOutput { bytes: Vec::with_capacity(1024), limit: self.output_bytes_max };
+        let mut output = BoundedOutput { bytes: Vec::with_capacity(1024), limit: self.max_output_bytes };
         template.render_captured_to(context, &mut output).map_err(|error| self.classify(&error))?;
-        String::from_utf8(output.bytes).map_err(|error| PromptError::Refused(error.to_string()))
+        String::from_utf8(output.bytes).map_err(|error| PromptError::Rejected(error.to_string()))
     }
 
     /// Whether any rendering has exceeded the [`TemplateLimits`].
@@ -154,15 +156,15 @@ impl ChatTemplate {
         let limit = match error.kind() {
             ErrorKind::OutOfFuel => "fuel limit (--template-fuel)",
             ErrorKind::WriteFailure => "output limit (derived from --max-body-size)",
-            _ => return PromptError::Refused(reason(error)),
+            _ => return PromptError::Rejected(error_message(error)),
         };
         self.has_hit_limit.store(true, Ordering::Relaxed);
         PromptError::TemplateLimit(limit)
     }
 }
 
-/// The sentence of an error, without the place in a template that the client cannot see.
-fn reason(error: &Error) -> String {
+/// Omits the source location, since the client cannot see the template.
+fn error_message(error: &Error) -> String {
     error.detail().map_or_else(|| error.kind().to_string(), |detail| format!("{detail:.1000}"))
 }
 
@@ -177,7 +179,7 @@ fn strftime_now(state: &State, format: String) -> String {
 
 fn tojson(value: Value, indent: Option<usize>, kwargs: Kwargs) -> Result<Value, Error> {
     let style = JsonStyle {
-        indent: kwargs.get::<Option<usize>>("indent")?.or(indent).map(|indent| indent.min(INDENT_MAX)),
+        indent: kwargs.get::<Option<usize>>("indent")?.or(indent).map(|indent| indent.min(MAX_INDENT)),
         sort_keys: kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
         ensure_ascii: kwargs.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false),
         separators: kwargs.get::<Option<Vec<String>>>("separators")?.and_then(|pair| {
@@ -189,7 +191,7 @@ fn tojson(value: Value, indent: Option<usize>, kwargs: Kwargs) -> Result<Value, 
     Ok(Value::from_safe_string(json_dumps(&value, &style)))
 }
 
-/// Training marks (`{% generation %}`) say nothing at inference: they become blocks that are always shown.
+/// Replaces the training-only `{% generation %}` blocks with `{% if true %}`.
 fn without_generation_tags(source: &str) -> String {
     if !source.contains("generation") {
         return source.to_owned();
@@ -200,13 +202,13 @@ fn without_generation_tags(source: &str) -> String {
         let Some(len) = rest[start..].find("%}") else { break };
         let tag = &rest[start + 2..start + len];
         let inner = tag.trim_matches(['-', '+', ' ', '\n', '\t']);
-        let new = match inner {
+        let replacement = match inner {
             "generation" => tag.replace(inner, "if true"),
             "endgeneration" => tag.replace(inner, "endif"),
             _ => tag.to_owned(),
         };
         out.push_str(&rest[..start + 2]);
-        out.push_str(&new);
+        out.push_str(&replacement);
         out.push_str("%}");
         rest = &rest[start + len + 2..];
     }

@@ -15,54 +15,53 @@ use starling_ids::TokenId;
 use thiserror::Error;
 
 pub use tokenizer::EncodeOptions;
-pub use tokenizer::PromptModel;
+pub use tokenizer::ModelTokenizer;
 
-/// What a chat template is given: validated, in the form that Hugging Face's templates read.
+/// Validated chat template input, in Hugging Face's format.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Conversation {
-    /// The turns.
+    /// Normalized chat messages.
     pub messages: Vec<Json>,
     /// Tools that the model may call.
     pub tools: Vec<Json>,
-    /// An object of further variables, or null.
-    pub variables: Json,
+    /// An object of extra template variables, or null.
+    pub template_kwargs: Json,
 }
 
 impl Conversation {
-    /// All that a client wrote.
-    fn texts(&self) -> [&[Json]; 3] {
-        [&self.messages, &self.tools, std::slice::from_ref(&self.variables)]
+    fn client_values(&self) -> [&[Json]; 3] {
+        [&self.messages, &self.tools, std::slice::from_ref(&self.template_kwargs)]
     }
 
-    fn texts_mut(&mut self) -> [&mut [Json]; 3] {
-        [&mut self.messages, &mut self.tools, std::slice::from_mut(&mut self.variables)]
+    fn client_values_mut(&mut self) -> [&mut [Json]; 3] {
+        [&mut self.messages, &mut self.tools, std::slice::from_mut(&mut self.template_kwargs)]
     }
 }
 
-/// The prompt of a conversation.
+/// A rendered and tokenized conversation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChatPrompt {
-    /// Its tokens.
+    /// Prompt token IDs.
     pub ids: Vec<TokenId>,
-    /// The last of its text, which tells whether the model is thinking already.
-    pub end: String,
+    /// The end of the rendered text, used to detect an open reasoning block.
+    pub suffix: String,
 }
 
-/// Why a prompt could not be made.
+/// A template rendering or tokenization error.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PromptError {
-    /// A base model has no chat form.
+    /// The model has no chat template.
     #[error("this model has no chat template; use /v1/completions")]
     NoTemplate,
-    /// The model's template refuses these messages, or cannot show part of them.
-    #[error("the model's chat template refuses these messages: {0}")]
-    Refused(String),
-    /// Nobody could read the answer.
+    /// The template raised an error for these messages.
+    #[error("the model's chat template rejected the messages: {0}")]
+    Rejected(String),
+    /// No parser supports the model's tool call format.
     #[error(
-        "this model writes tool calls in a way that this server cannot read; with the setting `tool-call-parser` none, calls stay \
-         in the text"
+        "this model's tool call format is not supported; set `tool-call-parser` to none to receive \
+         calls as text"
     )]
-    UnreadableCalls,
+    UnsupportedToolFormat,
     /// Tokenization stopped early because the prompt is far longer than the context.
     #[error("this model's context length is {context} tokens; the prompt has more than that, so shorten `{param}`")]
     TooLong {
@@ -74,18 +73,18 @@ pub enum PromptError {
     /// Rendering ran out of fuel or produced too much text.
     #[error("the model's chat template exceeded its {0}; shorten the conversation or raise the limit")]
     TemplateLimit(&'static str),
-    /// Nothing is left to complete.
+    /// The prompt has no tokens.
     #[error("the prompt is empty")]
     Empty,
-    /// The tokenizer gives up on this text.
+    /// The tokenizer failed on this text.
     #[error("the text cannot be tokenized: {0}")]
     Untokenizable(String),
-    /// The model's own files are at fault, not the request.
+    /// The model's files are invalid.
     #[error("the model's {part} cannot be used: {reason}")]
     Model {
         /// `tokenizer` or `chat template`.
         part: &'static str,
-        /// What is wrong with it.
+        /// The underlying error.
         reason: String,
     },
 }

@@ -1,11 +1,9 @@
-//! How Python writes values: chat templates are written for it.
-//!
-//! `json.dumps` with its spaces after `,` and `:`, `repr` for what a template prints whole, and `strftime`.
+//! Python-compatible `json.dumps`, `str`, `repr` and `strftime` for chat templates.
 
 use minijinja::Value;
 use minijinja::value::ValueKind;
 
-/// The switches of Hugging Face's `tojson`.
+/// Options of Hugging Face's `tojson` filter.
 #[derive(Debug, Clone, Default)]
 pub struct JsonStyle {
     /// Spaces per level, each value on its own line.
@@ -14,26 +12,26 @@ pub struct JsonStyle {
     pub sort_keys: bool,
     /// Escape everything that is not ASCII.
     pub ensure_ascii: bool,
-    /// Between values, and between key and value.
+    /// The item and key separators.
     pub separators: Option<(String, String)>,
 }
 
-/// `json.dumps(value)`. What JSON has no word for is written as its text.
+/// Python's `json.dumps(value)`. Non-JSON types are written as strings.
 #[must_use]
 pub fn json_dumps(value: &Value, style: &JsonStyle) -> String {
-    let (item, key) = style
+    let (item_separator, key_separator) = style
         .separators
         .clone()
         .unwrap_or_else(|| (if style.indent.is_some() { "," } else { ", " }.to_owned(), ": ".to_owned()));
     let mut out = String::new();
-    JsonWriter { style, item, key }.write(value, 1, &mut out);
+    JsonWriter { style, item_separator, key_separator }.write(value, 1, &mut out);
     out
 }
 
 struct JsonWriter<'a> {
     style: &'a JsonStyle,
-    item: String,
-    key: String,
+    item_separator: String,
+    key_separator: String,
 }
 
 impl JsonWriter<'_> {
@@ -47,16 +45,16 @@ impl JsonWriter<'_> {
                     keys.sort_by_key(ToString::to_string);
                 }
                 let members = keys.into_iter().map(|key| (value.get_item(&key).unwrap_or_default(), Some(key)));
-                self.group(['{', '}'], members, level, out);
+                self.write_collection(['{', '}'], members, level, out);
             }
             ValueKind::Seq | ValueKind::Iterable => {
-                self.group(['[', ']'], value.try_iter().into_iter().flatten().map(|item| (item, None)), level, out);
+                self.write_collection(['[', ']'], value.try_iter().into_iter().flatten().map(|item| (item, None)), level, out);
             }
-            _ => self.string(&value.to_string(), out),
+            _ => self.write_string(&value.to_string(), out),
         }
     }
 
-    fn group(
+    fn write_collection(
         &self,
         brackets: [char; 2],
         items: impl Iterator<Item = (Value, Option<Value>)>,
@@ -67,30 +65,30 @@ impl JsonWriter<'_> {
         let mut empty = true;
         for (item, key) in items {
             if !empty {
-                out.push_str(&self.item);
+                out.push_str(&self.item_separator);
             }
             empty = false;
-            self.line(level, out);
+            self.write_indent(level, out);
             if let Some(key) = key {
-                self.string(&key.to_string(), out);
-                out.push_str(&self.key);
+                self.write_string(&key.to_string(), out);
+                out.push_str(&self.key_separator);
             }
             self.write(&item, level + 1, out);
         }
         if !empty {
-            self.line(level - 1, out);
+            self.write_indent(level - 1, out);
         }
         out.push(brackets[1]);
     }
 
-    fn line(&self, level: usize, out: &mut String) {
+    fn write_indent(&self, level: usize, out: &mut String) {
         if let Some(indent) = self.style.indent {
             out.push('\n');
             out.extend(std::iter::repeat_n(' ', indent * level));
         }
     }
 
-    fn string(&self, text: &str, out: &mut String) {
+    fn write_string(&self, text: &str, out: &mut String) {
         out.push('"');
         for c in text.chars() {
             match c {
@@ -113,9 +111,9 @@ impl JsonWriter<'_> {
     }
 }
 
-/// What Python's `str(value)` shows; `repr` inside lists and dicts.
+/// Python's `str(value)`, which uses `repr` inside lists and dicts.
 #[must_use]
-pub fn text_of(value: &Value) -> String {
+pub fn python_str(value: &Value) -> String {
     match value.kind() {
         ValueKind::Undefined => String::new(),
         ValueKind::None => "None".into(),
@@ -150,7 +148,7 @@ fn repr(value: &Value) -> String {
             format!("{{{}}}", items().map(pair).collect::<Vec<_>>().join(", "))
         }
         ValueKind::Seq => format!("[{}]", items().map(|item| repr(&item)).collect::<Vec<_>>().join(", ")),
-        _ => text_of(value),
+        _ => python_str(value),
     }
 }
 
@@ -170,8 +168,7 @@ const MONTHS: [&str; 12] = [
 ];
 const DAYS: [&str; 7] = ["Thursday", "Friday", "Saturday", "Sunday", "Monday", "Tuesday", "Wednesday"];
 
-/// `strftime` of a UTC time in seconds since 1970, for the directives that dates in prompts use. An
-/// unknown directive is left as it stands.
+/// Formats a Unix time in UTC. Unsupported directives are copied verbatim.
 #[must_use]
 pub fn strftime(unix_s: i64, format: &str) -> String {
     let (days, second) = (unix_s.div_euclid(86_400), unix_s.rem_euclid(86_400));
@@ -240,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_written_as_python_writes_them() {
+    fn strftime_matches_python() {
         // 2024-02-29 13:05:09 UTC, a Thursday.
         let leap_day = 1_709_211_909;
         assert_eq!(strftime(leap_day, "%d %b %Y"), "29 Feb 2024");
@@ -256,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_written_as_python_writes_them() {
+    fn value_formatting_matches_python() {
         let value =
             Value::from(minijinja::value::Serde(serde_json::json!({"b": [1, 1.5, true, null], "a": "é\"\n<'>"})));
         assert_eq!(json_dumps(&value, &JsonStyle::default()), r#"{"b": [1, 1.5, true, null], "a": "é\"\n<'>"}"#);
@@ -265,7 +262,7 @@ mod tests {
             json_dumps(&value, &style),
             "{\n  \"a\": \"\\u00e9\\\"\\n<'>\",\n  \"b\": [\n    1,\n    1.5,\n    true,\n    null\n  ]\n}"
         );
-        assert_eq!(text_of(&value), r#"{'b': [1, 1.5, True, None], 'a': 'é"\n<\'>'}"#);
-        assert_eq!(text_of(&Value::from(())), "None");
+        assert_eq!(python_str(&value), r#"{'b': [1, 1.5, True, None], 'a': 'é"\n<\'>'}"#);
+        assert_eq!(python_str(&Value::from(())), "None");
     }
 }

@@ -1,9 +1,9 @@
-//! Control tokens that a user typed are text, not control.
+//! Prevents special token injection through chat messages.
 //!
-//! Before a template sees the messages, the texts of control tokens in them are replaced by private-use
-//! characters that no message contains ([`Disguise`]). The control tokens in the rendered text are then the
-//! template's own: the text is cut at them, the disguises are taken off, and what lies between is encoded
-//! with control tokens switched off. Role borders, and so block hashes, cannot be forged.
+//! Before rendering, [`TokenEscaper`] replaces special tokens in client input with unused
+//! private-use characters, so all special tokens in the result come from the template. The text
+//! between them is unescaped and encoded with special tokens disabled. Clients therefore cannot
+//! forge role boundaries or the resulting block hashes.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -16,52 +16,52 @@ use tokenizers::Tokenizer;
 
 use super::PromptError;
 
-/// Disguises come from here: a plane for private use.
-const DISGUISES: std::ops::Range<u32> = 0xF_0000..0xF_FFFE;
+/// Unicode Supplementary Private Use Area-A.
+const PLACEHOLDER_RANGE: std::ops::Range<u32> = 0xF_0000..0xF_FFFE;
 
-/// One control token.
+/// An entry of the tokenizer's `added_tokens`.
 #[derive(Debug, Clone)]
-pub struct Special {
+pub struct AddedToken {
     text: String,
     id: TokenId,
-    /// The token swallows white space on that side.
+    /// The token absorbs adjacent whitespace on that side.
     strips_left: bool,
     strips_right: bool,
 }
 
-/// Finds control tokens in text.
+/// Finds added tokens in text.
 #[derive(Debug)]
-pub struct Specials {
-    tokens: Vec<Special>,
-    /// Of their texts, in the same order; the first one in a text counts, and of those that begin there the longest.
-    search: AhoCorasick,
+pub struct AddedTokenMatcher {
+    tokens: Vec<AddedToken>,
+    /// Leftmost-longest matching; pattern IDs index `tokens`.
+    automaton: AhoCorasick,
 }
 
-/// A cut of a rendered prompt.
+/// A segment of a rendered prompt.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Segment<'a> {
-    /// A control token of the template.
-    Control(TokenId),
-    /// Text between control tokens.
+    /// A matched token.
+    Special(TokenId),
+    /// Text between matched tokens.
     Text(&'a str),
 }
 
-impl Specials {
-    /// The control tokens of a tokenizer.
-    pub fn new(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
-        Self::of(tokenizer, true)
+impl AddedTokenMatcher {
+    /// Builds a matcher for the special tokens.
+    pub fn special(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
+        Self::build(tokenizer, true)
     }
 
-    /// The added tokens of a tokenizer that are not control tokens: words it has been given whole.
-    pub fn words(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
-        Self::of(tokenizer, false)
+    /// Builds a matcher for the added tokens that are not special.
+    pub fn non_special(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
+        Self::build(tokenizer, false)
     }
 
-    fn of(tokenizer: &Tokenizer, control: bool) -> Result<Self, PromptError> {
+    fn build(tokenizer: &Tokenizer, is_special: bool) -> Result<Self, PromptError> {
         let added = tokenizer.get_added_tokens_decoder().into_iter();
-        let wanted = added.filter(|(_, token)| token.special == control && !token.content.is_empty());
-        let tokens: Vec<Special> = wanted
-            .map(|(id, token)| Special {
+        let selected = added.filter(|(_, token)| token.special == is_special && !token.content.is_empty());
+        let tokens: Vec<AddedToken> = selected
+            .map(|(id, token)| AddedToken {
                 text: token.content,
                 id,
                 strips_left: token.lstrip,
@@ -69,55 +69,55 @@ impl Specials {
             })
             .collect();
         let texts = tokens.iter().map(|token| &token.text);
-        let search = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts);
-        let search = search.map_err(|error| PromptError::Model { part: "tokenizer", reason: error.to_string() })?;
-        Ok(Self { tokens, search })
+        let automaton = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts);
+        let automaton = automaton.map_err(|error| PromptError::Model { part: "tokenizer", reason: error.to_string() })?;
+        Ok(Self { tokens, automaton })
     }
 
-    /// The first control token in `text`: where, and which.
-    fn find(&self, text: &str) -> Option<(usize, &Special)> {
+    /// Returns the first match and its byte offset.
+    fn find(&self, text: &str) -> Option<(usize, &AddedToken)> {
         if self.tokens.is_empty() {
-            // The search would look at every byte all the same.
+            // An empty automaton would still scan every byte.
             return None;
         }
-        let found = self.search.find(text)?;
+        let found = self.automaton.find(text)?;
         Some((found.start(), &self.tokens[found.pattern()]))
     }
 
-    /// Adds the control tokens found in `text`, as [`Self::find`] meets them one after the other.
+    /// Adds every token that occurs in `text` to `found`.
     fn collect<'a>(&'a self, text: &str, found: &mut BTreeSet<&'a str>) {
         let mut rest = text;
-        while let Some((at, special)) = self.find(rest) {
-            found.insert(&special.text);
-            rest = &rest[at + special.text.len()..];
+        while let Some((offset, token)) = self.find(rest) {
+            found.insert(&token.text);
+            rest = &rest[offset + token.text.len()..];
         }
     }
 
-    /// True when `text` contains one.
+    /// Whether `text` contains any of the tokens.
     #[must_use]
-    pub fn in_text(&self, text: &str) -> bool {
+    pub fn occurs_in(&self, text: &str) -> bool {
         self.find(text).is_some()
     }
 
-    /// True when any string in `messages` contains a control token's text.
+    /// Whether any string or key in `messages` contains any of the tokens.
     #[must_use]
-    pub fn any_in(&self, messages: &[Json]) -> bool {
+    pub fn occurs_in_json(&self, messages: &[Json]) -> bool {
         messages.iter().any(|message| any_string(message, &|text| self.find(text).is_some()))
     }
 
-    /// Cuts a rendered prompt at its control tokens.
+    /// Splits a rendered prompt at the tokens.
     #[must_use]
-    pub fn cut<'a>(&self, rendered: &'a str) -> Vec<Segment<'a>> {
+    pub fn split<'a>(&self, rendered: &'a str) -> Vec<Segment<'a>> {
         let mut segments = Vec::new();
         let mut rest = rendered;
-        while let Some((at, special)) = self.find(rest) {
-            let before = if special.strips_left { rest[..at].trim_end() } else { &rest[..at] };
+        while let Some((offset, token)) = self.find(rest) {
+            let before = if token.strips_left { rest[..offset].trim_end() } else { &rest[..offset] };
             if !before.is_empty() {
                 segments.push(Segment::Text(before));
             }
-            segments.push(Segment::Control(special.id));
-            rest = &rest[at + special.text.len()..];
-            if special.strips_right {
+            segments.push(Segment::Special(token.id));
+            rest = &rest[offset + token.text.len()..];
+            if token.strips_right {
                 rest = rest.trim_start();
             }
         }
@@ -128,41 +128,41 @@ impl Specials {
     }
 }
 
-/// Which private-use character stands for which control token's text in one request.
+/// Maps placeholder characters back to special token strings for one request.
 #[derive(Debug, Default)]
-pub struct Disguise {
-    texts: BTreeMap<char, String>,
+pub struct TokenEscaper {
+    originals: BTreeMap<char, String>,
 }
 
-impl Disguise {
-    /// Replaces the control tokens' texts in all strings of `texts`. `None` when these use up every private-use character
-    /// themselves, which no honest text does.
+impl TokenEscaper {
+    /// Escapes the special tokens in all strings of `texts`. Returns `None` if adversarial input
+    /// leaves no unused placeholder.
     #[must_use]
-    pub fn put_on(specials: &Specials, texts: &mut [&mut [Json]]) -> Option<Self> {
-        let (mut typed, mut used) = (BTreeSet::new(), BTreeSet::new());
+    pub fn escape(matcher: &AddedTokenMatcher, texts: &mut [&mut [Json]]) -> Option<Self> {
+        let (mut found_tokens, mut used) = (BTreeSet::new(), BTreeSet::new());
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
-            each_string(value, &mut |text| {
-                specials.collect(text, &mut typed);
-                used.extend(text.chars().filter(|c| DISGUISES.contains(&u32::from(*c))));
+            for_each_string(value, &mut |text| {
+                matcher.collect(text, &mut found_tokens);
+                used.extend(text.chars().filter(|c| PLACEHOLDER_RANGE.contains(&u32::from(*c))));
             });
         }
-        let mut free = DISGUISES.filter_map(char::from_u32).filter(|c| !used.contains(c));
-        let mut by_text: BTreeMap<&str, char> = BTreeMap::new();
-        for text in typed {
-            by_text.insert(text, free.next()?);
+        let mut free = PLACEHOLDER_RANGE.filter_map(char::from_u32).filter(|c| !used.contains(c));
+        let mut placeholders: BTreeMap<&str, char> = BTreeMap::new();
+        for text in found_tokens {
+            placeholders.insert(text, free.next()?);
         }
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
-            each_string(value, &mut |text| *text = replace_all(specials, &by_text, text));
+            for_each_string(value, &mut |text| *text = replace_all(matcher, &placeholders, text));
         }
-        Some(Self { texts: by_text.into_iter().map(|(text, c)| (c, text.to_owned())).collect() })
+        Some(Self { originals: placeholders.into_iter().map(|(text, c)| (c, text.to_owned())).collect() })
     }
 
-    /// The text as its user typed it.
+    /// Restores the client's original text.
     #[must_use]
-    pub fn take_off(&self, text: &str) -> String {
+    pub fn unescape(&self, text: &str) -> String {
         let mut out = String::with_capacity(text.len());
         for c in text.chars() {
-            match self.texts.get(&c) {
+            match self.originals.get(&c) {
                 Some(original) => out.push_str(original),
                 None => out.push(c),
             }
@@ -171,37 +171,37 @@ impl Disguise {
     }
 }
 
-fn replace_all(specials: &Specials, by_text: &BTreeMap<&str, char>, text: &str) -> String {
+fn replace_all(matcher: &AddedTokenMatcher, placeholders: &BTreeMap<&str, char>, text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some((at, special)) = specials.find(rest) {
-        out.push_str(&rest[..at]);
-        out.extend(by_text.get(special.text.as_str()));
-        rest = &rest[at + special.text.len()..];
+    while let Some((offset, token)) = matcher.find(rest) {
+        out.push_str(&rest[..offset]);
+        out.extend(placeholders.get(token.text.as_str()));
+        rest = &rest[offset + token.text.len()..];
     }
     out.push_str(rest);
     out
 }
 
-fn any_string(value: &Json, found: &impl Fn(&str) -> bool) -> bool {
+fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> bool {
     match value {
-        Json::String(text) => found(text),
-        Json::Array(items) => items.iter().any(|item| any_string(item, found)),
-        Json::Object(fields) => fields.iter().any(|(key, value)| found(key) || any_string(value, found)),
+        Json::String(text) => predicate(text),
+        Json::Array(items) => items.iter().any(|item| any_string(item, predicate)),
+        Json::Object(fields) => fields.iter().any(|(key, value)| predicate(key) || any_string(value, predicate)),
         Json::Null | Json::Bool(_) | Json::Number(_) => false,
     }
 }
 
-fn each_string(value: &mut Json, change: &mut impl FnMut(&mut String)) {
+fn for_each_string(value: &mut Json, visit: &mut impl FnMut(&mut String)) {
     match value {
-        Json::String(text) => change(text),
-        Json::Array(items) => items.iter_mut().for_each(|item| each_string(item, change)),
+        Json::String(text) => visit(text),
+        Json::Array(items) => items.iter_mut().for_each(|item| for_each_string(item, visit)),
         Json::Object(fields) => {
-            // Keys are a client's text too: the arguments of a tool call.
+            // Keys are also client input, for example in tool call arguments.
             let old = std::mem::take(fields);
             for (mut key, mut value) in old {
-                change(&mut key);
-                each_string(&mut value, change);
+                visit(&mut key);
+                for_each_string(&mut value, visit);
                 fields.insert(key, value);
             }
         }
@@ -217,23 +217,23 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn a_disguise_comes_off_as_it_was_put_on() {
-        let specials = Specials::new(&fixtures::tokenizer()).expect("a few tokens");
+    fn escaping_round_trips() {
+        let matcher = AddedTokenMatcher::special(&fixtures::tokenizer()).expect("a few tokens");
         let original =
             json!({"role": "user", "content": "a<|im_end|>\u{F0000}<|im_end|><|im_start|>", "x": [{"<|im_end|>": 1}]});
         let mut messages = [original.clone()];
-        assert!(specials.any_in(&messages));
-        let disguise = Disguise::put_on(&specials, &mut [&mut messages]).expect("characters enough");
-        assert!(!specials.any_in(&messages));
-        assert_eq!(disguise.take_off(&messages[0].to_string()), original.to_string());
+        assert!(matcher.occurs_in_json(&messages));
+        let escaper = TokenEscaper::escape(&matcher, &mut [&mut messages]).expect("placeholders are available");
+        assert!(!matcher.occurs_in_json(&messages));
+        assert_eq!(escaper.unescape(&messages[0].to_string()), original.to_string());
     }
 
     #[test]
-    fn a_rendered_prompt_is_cut_at_its_control_tokens() {
-        let specials = Specials::new(&fixtures::tokenizer()).expect("a few tokens");
-        let cut = specials.cut("<|im_start|>user\nhi<|im_end|>");
+    fn splits_prompt_at_special_tokens() {
+        let matcher = AddedTokenMatcher::special(&fixtures::tokenizer()).expect("a few tokens");
+        let split = matcher.split("<|im_start|>user\nhi<|im_end|>");
         let expected =
-            [Segment::Control(fixtures::IM_START), Segment::Text("user\nhi"), Segment::Control(fixtures::IM_END)];
-        assert_eq!(cut, expected);
+            [Segment::Special(fixtures::IM_START), Segment::Text("user\nhi"), Segment::Special(fixtures::IM_END)];
+        assert_eq!(split, expected);
     }
 }

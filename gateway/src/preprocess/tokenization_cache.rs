@@ -1,10 +1,8 @@
-//! The tokens of texts that were there before: a conversation brings all its turns again with each new one.
+//! Caches the tokens of prompt segments, since each chat turn resends the whole conversation.
 //!
-//! Called by a model for the text between two control tokens, which is encoded by itself, so its tokens are the same
-//! wherever it stands. Texts are compared whole: a hash alone would let one be taken for another.
-//!
-//! Bounds: texts of [`TEXT_BYTES`]; two generations of [`GENERATION_BYTES`] each, and the older one goes when the younger
-//! is full. A text that is asked for again is young again.
+//! A segment is the text between two special tokens, so its encoding does not depend on its
+//! position. Keys hold the full text to rule out hash collisions. Eviction approximates LRU with
+//! two generations of [`GENERATION_BYTES`] each.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -14,70 +12,68 @@ use std::sync::PoisonError;
 use foldhash::quality::RandomState;
 use starling_ids::TokenId;
 
-/// Shorter ones are encoded as fast as they are looked up; longer ones would push all others out.
-const TEXT_BYTES: RangeInclusive<usize> = 256..=1 << 20;
-/// Texts and tokens of one generation.
+/// Shorter segments encode as fast as a lookup; longer ones would evict too much.
+const CACHEABLE_BYTES: RangeInclusive<usize> = 256..=1 << 20;
+/// Counts both keys and tokens.
 const GENERATION_BYTES: usize = 32 << 20;
 
-type Texts = HashMap<Box<str>, Box<[TokenId]>, RandomState>;
+type SegmentMap = HashMap<Box<str>, Box<[TokenId]>, RandomState>;
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Encoded(Mutex<Generations>);
+pub(super) struct TokenizationCache(Mutex<Generations>);
 
 #[derive(Debug, Default)]
 struct Generations {
-    young: Texts,
-    old: Texts,
-    /// Of the young ones.
-    bytes: usize,
+    young: SegmentMap,
+    old: SegmentMap,
+    young_bytes: usize,
 }
 
-impl Encoded {
-    /// The tokens of `text`, which `encode` makes when it is new under this `salt`.
-    pub(super) fn tokens<E>(
+impl TokenizationCache {
+    /// Returns the cached tokens of `text` under `salt`, calling `encode` on a miss.
+    pub(super) fn get_or_encode<E>(
         &self,
         salt: &str,
         text: &str,
         encode: impl FnOnce() -> Result<Vec<TokenId>, E>,
     ) -> Result<Vec<TokenId>, E> {
-        if !TEXT_BYTES.contains(&text.len()) {
+        if !CACHEABLE_BYTES.contains(&text.len()) {
             return encode();
         }
         let key = [&salt.len().to_string(), ":", salt, text].concat();
-        // What has to go is dropped when the lock is free again.
-        if let Some((ids, _gone)) = self.change(|texts| texts.find(&key)) {
+        // The evicted generation is dropped outside the lock.
+        if let Some((ids, _evicted)) = self.with_lock(|generations| generations.get(&key)) {
             return Ok(ids);
         }
         let ids = encode()?;
-        let kept = ids.as_slice().into();
-        let _gone = self.change(|texts| texts.keep(key.into(), kept));
+        let cached = ids.as_slice().into();
+        let _evicted = self.with_lock(|generations| generations.insert(key.into(), cached));
         Ok(ids)
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Generations) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_lock<T>(&self, action: impl FnOnce(&mut Generations) -> T) -> T {
+        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Generations {
-    /// The tokens of a text, and the generation that has to go for it.
-    fn find(&mut self, text: &str) -> Option<(Vec<TokenId>, Texts)> {
+    /// Promotes a hit to the young generation. Returns its tokens and any evicted entries.
+    fn get(&mut self, text: &str) -> Option<(Vec<TokenId>, SegmentMap)> {
         if let Some(ids) = self.young.get(text) {
-            return Some((ids.to_vec(), Texts::default()));
+            return Some((ids.to_vec(), SegmentMap::default()));
         }
         let (text, ids) = self.old.remove_entry(text)?;
-        Some((ids.to_vec(), self.keep(text, ids)))
+        Some((ids.to_vec(), self.insert(text, ids)))
     }
 
-    /// Adds a text; returns the generation that has to go for it.
-    fn keep(&mut self, text: Box<str>, ids: Box<[TokenId]>) -> Texts {
-        self.bytes += text.len() + size_of_val(&*ids);
+    /// Returns any evicted entries.
+    fn insert(&mut self, text: Box<str>, ids: Box<[TokenId]>) -> SegmentMap {
+        self.young_bytes += text.len() + size_of_val(&*ids);
         self.young.insert(text, ids);
-        if self.bytes < GENERATION_BYTES {
-            return Texts::default();
+        if self.young_bytes < GENERATION_BYTES {
+            return SegmentMap::default();
         }
-        self.bytes = 0;
+        self.young_bytes = 0;
         std::mem::replace(&mut self.old, std::mem::take(&mut self.young))
     }
 }
@@ -86,45 +82,45 @@ impl Generations {
 mod tests {
     use super::*;
 
-    /// Asks for a text of a hundred thousand characters; whether it had to be encoded.
-    fn is_new(encoded: &Encoded, number: usize) -> bool {
+    /// Looks up a 100 kB segment and returns whether it had to be encoded.
+    fn is_miss(cache: &TokenizationCache, number: usize) -> bool {
         let text = format!("{number} {}", "x".repeat(100_000));
-        let mut new = false;
-        let ids = encoded.tokens("", &text, || {
-            new = true;
+        let mut missed = false;
+        let ids = cache.get_or_encode("", &text, || {
+            missed = true;
             Ok::<_, ()>(vec![number as TokenId; 1_000])
         });
         assert_eq!(ids, Ok(vec![number as TokenId; 1_000]));
-        new
+        missed
     }
 
     #[test]
-    fn a_text_is_encoded_once_while_it_is_asked_for() {
-        let encoded = Encoded::default();
+    fn recently_used_segments_stay_cached() {
+        let cache = TokenizationCache::default();
         for number in 1..1_000 {
-            assert!(is_new(&encoded, number));
-            assert!(!is_new(&encoded, 1), "asked for all the time");
+            assert!(is_miss(&cache, number));
+            assert!(!is_miss(&cache, 1), "the hot entry stays cached");
         }
-        assert!(is_new(&encoded, 2), "two generations ago");
-        let kept = encoded.change(|texts| texts.young.len() + texts.old.len());
-        assert!(kept * 104_000 <= 2 * GENERATION_BYTES + 104_000, "{kept} texts");
+        assert!(is_miss(&cache, 2), "the cold entry is evicted");
+        let cached = cache.with_lock(|generations| generations.young.len() + generations.old.len());
+        assert!(cached * 104_000 <= 2 * GENERATION_BYTES + 104_000, "{cached} texts");
     }
 
     #[test]
     fn entries_are_not_shared_between_salts() {
-        let cache = Encoded::default();
+        let cache = TokenizationCache::default();
         let text = "x".repeat(300);
-        assert_eq!(cache.tokens("a", &text, || Ok::<_, ()>(vec![1])), Ok(vec![1]));
-        assert_eq!(cache.tokens("a", &text, || Err(())), Ok(vec![1]));
-        assert_eq!(cache.tokens("b", &text, || Err(())), Err(()));
-        assert_eq!(cache.tokens("", &format!("a{text}"), || Err(())), Err(()));
+        assert_eq!(cache.get_or_encode("a", &text, || Ok::<_, ()>(vec![1])), Ok(vec![1]));
+        assert_eq!(cache.get_or_encode("a", &text, || Err(())), Ok(vec![1]));
+        assert_eq!(cache.get_or_encode("b", &text, || Err(())), Err(()));
+        assert_eq!(cache.get_or_encode("", &format!("a{text}"), || Err(())), Err(()));
     }
 
     #[test]
-    fn short_texts_and_failures_are_not_kept() {
-        let encoded = Encoded::default();
-        assert_eq!(encoded.tokens("", "short", || Ok::<_, ()>(vec![1])), Ok(vec![1]));
-        assert_eq!(encoded.tokens("", &"x".repeat(300), || Err(())), Err(()));
-        assert!(encoded.change(|texts| texts.young.is_empty()));
+    fn short_segments_and_errors_are_not_cached() {
+        let cache = TokenizationCache::default();
+        assert_eq!(cache.get_or_encode("", "short", || Ok::<_, ()>(vec![1])), Ok(vec![1]));
+        assert_eq!(cache.get_or_encode("", &"x".repeat(300), || Err(())), Err(()));
+        assert!(cache.with_lock(|generations| generations.young.is_empty()));
     }
 }

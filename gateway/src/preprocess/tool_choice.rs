@@ -1,36 +1,36 @@
-//! The form of an answer that must call a tool, as a grammar for the engine.
+//! Builds the grammar that enforces a forced `tool_choice`.
 //!
-//! Calls with marks are held to their own form where the marks are text and the arguments JSON; all others to bare JSON, as
-//! Llama writes it, which no model finds strange. Arguments keep to the schema of their tool, `strict` or not.
+//! Hermes models keep their format; all others are constrained to Llama's untagged JSON. Arguments
+//! always follow the tool's schema, regardless of `strict`.
 
 use serde_json::Value as Json;
 
 use crate::postprocess::tool_parsers::Tool;
 use crate::postprocess::tool_parsers::ToolFormat;
 
-/// The grammar, in Lark's notation, and the format in which the answer is then to be read. `thinking`: the prompt has opened
-/// `<think>`, so thoughts come first.
+/// Returns a Lark grammar and the format in which to parse the output. With `starts_in_reasoning`,
+/// the grammar first accepts text up to `</think>`.
 #[must_use]
-pub fn grammar(format: ToolFormat, tools: &[&Tool], several: bool, thinking: bool) -> (String, ToolFormat) {
+pub fn build_grammar(format: ToolFormat, tools: &[&Tool], parallel: bool, starts_in_reasoning: bool) -> (String, ToolFormat) {
     let hermes = format == ToolFormat::Hermes;
-    let (format, between) = if hermes { (format, "\n") } else { (ToolFormat::Llama3Json, "; ") };
-    let thoughts = if thinking { "THOUGHTS \"\\n\\n\" " } else { "" };
-    let more = if several { format!(" ({} call)*", quoted(between)) } else { String::new() };
+    let (format, separator) = if hermes { (format, "\n") } else { (ToolFormat::Llama3Json, "; ") };
+    let reasoning = if starts_in_reasoning { "REASONING \"\\n\\n\" " } else { "" };
+    let repetition = if parallel { format!(" ({} call)*", quoted(separator)) } else { String::new() };
     let names: Vec<String> = (0..tools.len()).map(|index| format!("call_{index}")).collect();
-    let mut out = format!("start: {thoughts}call{more}\ncall: {}\n", names.join(" | "));
+    let mut out = format!("start: {reasoning}call{repetition}\ncall: {}\n", names.join(" | "));
     for (index, tool) in tools.iter().enumerate() {
-        let (before, after) = if hermes {
+        let (prefix, suffix) = if hermes {
             (format!("<tool_call>\n{{\"name\": \"{}\", \"arguments\": ", tool.name), "}\n</tool_call>")
         } else {
             (format!("{{\"name\": \"{}\", \"parameters\": ", tool.name), "}")
         };
-        let (before, after) = (quoted(&before), quoted(after));
-        out.push_str(&format!("call_{index}: {before} arguments_{index} {after}\n"));
+        let (prefix, suffix) = (quoted(&prefix), quoted(suffix));
+        out.push_str(&format!("call_{index}: {prefix} arguments_{index} {suffix}\n"));
         out.push_str(&format!("arguments_{index}: %json {}\n", tool.parameters));
     }
-    if thinking {
-        // Up to the first closing mark; other marks may stand in it.
-        out.push_str("THOUGHTS: /[^<]*(<[^<\\/][^<]*)*<\\/think>/\n");
+    if starts_in_reasoning {
+        // Matches up to the first closing tag; opening tags may occur before it.
+        out.push_str("REASONING: /[^<]*(<[^<\\/][^<]*)*<\\/think>/\n");
     }
     (out, format)
 }

@@ -1,33 +1,33 @@
 //! `POST /v1/chat/completions`.
 
 use starling_protocol::model::ModelCard;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 
 use crate::ParserChoice;
-use crate::admission::Ticket;
-use crate::state::App;
-use crate::state::unix_s;
+use crate::admission::AdmissionPermit;
+use crate::state::AppState;
+use crate::state::unix_time_secs;
 use super::dispatch::ApiRequest;
-use crate::error::Fault;
+use crate::error::RequestError;
 use crate::metrics::Route;
-use crate::openai::structured_output::Asked;
+use crate::openai::structured_output::StructuredOutputParam;
 use crate::openai::request::ChatRequest;
-use crate::openai::request::Params;
-use crate::openai::response::Shape;
-use crate::openai::tools::Forced;
-use crate::openai::tools::Tools;
+use crate::openai::request::CommonParams;
+use crate::openai::response::CompletionKind;
+use crate::openai::tools::ToolChoice;
+use crate::openai::tools::ToolParams;
 use crate::openai::generate_spec;
 use crate::openai::generate_spec::PromptOrigin;
-use crate::openai::validate::ValidateError;
+use crate::openai::validate::ValidationError;
 use crate::preprocess::Conversation;
 use crate::preprocess::EncodeOptions;
 use crate::preprocess::PromptError;
 use crate::preprocess::tool_choice;
 use crate::generation::response::PreprocessedRequest;
-use crate::postprocess::MessageRules;
-use crate::postprocess::reasoning_parser::ReasoningRules;
+use crate::postprocess::MessageParserConfig;
+use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::ToolFormat;
-use crate::postprocess::tool_parsers::ToolRules;
+use crate::postprocess::tool_parsers::ToolParserConfig;
 use crate::state::version_affinity::ConversationKey;
 
 const ORIGIN: PromptOrigin = PromptOrigin { param: "messages" };
@@ -39,77 +39,78 @@ impl ApiRequest for ChatRequest {
         ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
     }
 
-    async fn preprocess(self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<PreprocessedRequest, Fault> {
-        let bytes = ticket.body_bytes();
-        let Self { messages, mut tools, variables, mut params } = self;
-        let model = app.models.get(&*app.backend, &card).await?;
-        params.drawing = params.drawing.or(model.drawing());
-        let tokenizing = model.clone();
+    async fn preprocess(self, app: &AppState, permit: &mut AdmissionPermit, card: ModelCard) -> Result<PreprocessedRequest, RequestError> {
+        let bytes = permit.body_bytes();
+        let Self { messages, mut tools, template_kwargs, mut params } = self;
+        let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
+        params.sampling = params.sampling.or(tokenizer.sampling_defaults());
+        let job_tokenizer = tokenizer.clone();
         let options =
             EncodeOptions { context_length: card.context_length as usize, cache_salt: params.cache_salt.clone() };
-        let now = unix_s().cast_signed();
-        let format = app.config.tool_parser.resolve(model.tool_format());
-        if format.is_none() && !tools.offered.is_empty() && app.config.tool_parser != ParserChoice::None {
-            return Err(PromptError::UnreadableCalls.into());
+        let now = unix_time_secs().cast_signed();
+        let format = app.config.tool_parser.resolve(tokenizer.tool_format());
+        if format.is_none() && !tools.available.is_empty() && app.config.tool_parser != ParserChoice::None {
+            return Err(PromptError::UnsupportedToolFormat.into());
         }
-        let shown = std::mem::take(&mut tools.shown);
-        let conversation = Conversation { messages, tools: shown, variables };
+        let definitions = std::mem::take(&mut tools.definitions);
+        let conversation = Conversation { messages, tools: definitions, template_kwargs };
         let prompt_tool_format = format.unwrap_or(ToolFormat::Hermes);
-        let cost = if model.has_expensive_template() { usize::MAX } else { bytes };
+        let cost = if tokenizer.has_expensive_template() { usize::MAX } else { bytes };
         let prompt = app
             .pool
-            .run(ticket.tenant(), cost, move || tokenizing.chat(conversation, prompt_tool_format, now, &options))
+            .run(permit.tenant(), cost, move || job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options))
             .await??;
-        let reasoning = app.config.reasoning_parser.resolve(model.reasoning_format());
-        let reasoning = reasoning.map(|format| ReasoningRules { format, begun: format.begun_by(&prompt.end) });
-        // With a forced tool choice, a model not trained for tool calling would emit calls until `max_tokens`.
-        tools.parallel &= tools.forced == Forced::No || model.knows_tools();
+        let reasoning = app.config.reasoning_parser.resolve(tokenizer.reasoning_format());
+        let reasoning = reasoning.map(|format| ReasoningConfig { format, starts_in_reasoning: format.starts_in_reasoning(&prompt.suffix) });
+        // With a forced tool choice, a model not trained for tool calling would emit calls until
+        // `max_tokens`.
+        tools.parallel &= tools.choice == ToolChoice::Auto || tokenizer.supports_tools();
         let tools_bytes = tools.heap_bytes();
-        let message = message_rules(format, reasoning, tools, &mut params)?;
-        ticket.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
-        let specs = vec![generate_spec::spec(&params, &card, prompt.ids, ORIGIN, rand::random())?];
+        let parser_config = configure_parsers(format, reasoning, tools, &mut params)?;
+        permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
+        let specs = vec![generate_spec::build_spec(&params, &card, prompt.ids, ORIGIN, rand::random())?];
         Ok(PreprocessedRequest {
             card,
-            model,
+            tokenizer,
             params,
             specs,
             origin: ORIGIN,
-            shape: Shape::Chat,
-            message,
+            kind: CompletionKind::Chat,
+            parser_config,
             echo: Vec::new(),
         })
     }
 }
 
-/// How answers are read, and held to a call where the client wants one.
-fn message_rules(
+/// Selects the output parsers. A forced tool choice also sets a grammar in `params`.
+fn configure_parsers(
     format: Option<ToolFormat>,
-    reasoning: Option<ReasoningRules>,
-    tools: Tools,
-    params: &mut Params,
-) -> Result<MessageRules, ValidateError> {
-    if let Some(asked) = &params.guide {
-        if !tools.offered.is_empty() {
-            return Err(ValidateError::value(
-                asked.field,
+    reasoning: Option<ReasoningConfig>,
+    tools: ToolParams,
+    params: &mut CommonParams,
+) -> Result<MessageParserConfig, ValidationError> {
+    if let Some(requested) = &params.structured_output {
+        if !tools.available.is_empty() {
+            return Err(ValidationError::invalid_value(
+                requested.field,
                 "cannot be combined with `tools`, unless `tool_choice` is none",
             ));
         }
-        // The form holds from the first token on, so there are no thoughts.
-        return Ok(MessageRules::default());
+        // Structured output applies from the first token, so there is no reasoning.
+        return Ok(MessageParserConfig::default());
     }
-    let Some(mut format) = format.filter(|_| !tools.offered.is_empty()) else {
-        return Ok(MessageRules { reasoning, tools: None });
+    let Some(mut format) = format.filter(|_| !tools.available.is_empty()) else {
+        return Ok(MessageParserConfig { reasoning, tools: None });
     };
-    let forced = tools.forced();
+    let forced = tools.forced_tools();
     if !forced.is_empty() {
-        let thinking = reasoning.is_some_and(|rules| rules.begun);
-        let (grammar, read_as) = tool_choice::grammar(format, &forced, tools.parallel, thinking);
-        let guide = Guide::Grammar(grammar);
-        guide.check().map_err(|error| ValidateError::value("tool_choice", format!("cannot be forced: {error}")))?;
-        params.guide = Some(Asked { guide, field: "tool_choice" });
-        format = read_as;
+        let starts_in_reasoning = reasoning.is_some_and(|config| config.starts_in_reasoning);
+        let (grammar, output_format) = tool_choice::build_grammar(format, &forced, tools.parallel, starts_in_reasoning);
+        let constraint = StructuredOutput::Grammar(grammar);
+        constraint.validate().map_err(|error| ValidationError::invalid_value("tool_choice", format!("cannot be forced: {error}")))?;
+        params.structured_output = Some(StructuredOutputParam { constraint, field: "tool_choice" });
+        format = output_format;
     }
-    let tools = ToolRules { format, offered: tools.offered, one: !tools.parallel };
-    Ok(MessageRules { reasoning, tools: Some(tools) })
+    let tools = ToolParserConfig { format, tools: tools.available, single_call: !tools.parallel };
+    Ok(MessageParserConfig { reasoning, tools: Some(tools) })
 }

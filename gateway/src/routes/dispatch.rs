@@ -1,7 +1,8 @@
-//! The path shared by the generation endpoints: admit, parse, select a model version, preprocess, respond.
+//! The path shared by the generation endpoints: admit, parse, select a model version, preprocess,
+//! respond.
 //!
-//! Tokenization depends on the model version. The request body is therefore kept until the response starts, so that
-//! a request which one version cannot serve can be preprocessed again for another.
+//! Tokenization depends on the model version. The request body is therefore kept until the response
+//! starts, so that a request which one version cannot serve can be preprocessed again for another.
 
 use std::sync::Arc;
 
@@ -13,19 +14,19 @@ use bytes::Bytes;
 use hyper::Request;
 use hyper::header::HeaderValue;
 use starling_ids::ModelId;
-use starling_protocol::constraints::Wishes;
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::model::ServedModel;
 
-use crate::admission::Ticket;
-use crate::auth::identity::Who;
+use crate::admission::AdmissionPermit;
+use crate::auth::identity::RequestIdentity;
 use crate::auth::identity::header_priority;
-use crate::state::App;
-use crate::state::Names;
-use crate::error::Fault;
-use crate::http::routing_headers::Manner;
+use crate::state::AppState;
+use crate::state::RequestContext;
+use crate::error::RequestError;
+use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::Route;
 use crate::openai::request::ParsedRequest;
 use crate::http::rate_limit_headers;
@@ -33,11 +34,11 @@ use crate::http::json_response;
 use crate::generation::response::PreprocessedRequest;
 use crate::generation::response::RequestMeta;
 use crate::generation::response::respond;
-use crate::generation::output_stream::RunFault;
+use crate::generation::output_stream::FailedRequest;
 use crate::state::version_affinity::ConversationKey;
 
 /// The response header that names the model version.
-const MODEL_VERSION: &str = "x-starling-model-version";
+const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
 const MAX_VERSIONS_TRIED: usize = 8;
 
 /// The request type of one generation endpoint.
@@ -49,103 +50,105 @@ pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
     /// Renders, tokenizes and validates the request for one model version.
     fn preprocess(
         self,
-        app: &App,
-        ticket: &mut Ticket,
+        app: &AppState,
+        permit: &mut AdmissionPermit,
         card: ModelCard,
-    ) -> impl Future<Output = Result<PreprocessedRequest, Fault>> + Send;
+    ) -> impl Future<Output = Result<PreprocessedRequest, RequestError>> + Send;
 }
 
 /// An admitted request, independent of any model version.
-struct Dispatch<R> {
+struct AdmittedRequest<R> {
     body: Bytes,
     /// Consumed by the first attempt. Later attempts parse `body` again.
     parsed: Option<R>,
-    who: Who,
+    identity: RequestIdentity,
     /// The client's `cache_salt` combined with its tenant's cache namespace.
     cache_salt: Option<String>,
-    manner: Manner,
+    routing: RoutingHeaders,
     model: ModelId,
     conversation: ConversationKey,
 }
 
 /// Serves one generation request.
 pub(crate) async fn serve<R: ApiRequest>(
-    State(app): State<Arc<App>>,
-    Extension(names): Extension<Names>,
+    State(app): State<Arc<AppState>>,
+    Extension(context): Extension<RequestContext>,
     request: Request<Body>,
 ) -> Response {
-    let mut ticket = app.admission.arrive(R::ROUTE);
-    let mut dispatch = match app.with_timeout(ticket.since(), Dispatch::<R>::admit(&app, &mut ticket, request)).await {
-        Ok(dispatch) => dispatch,
-        Err(fault) => return json_response::refuse(&fault, ticket),
+    let mut permit = app.admission.begin_request(R::ROUTE);
+    let mut admitted = match app.with_timeout(permit.arrived_at(), AdmittedRequest::<R>::admit(&app, &mut permit, request)).await {
+        Ok(admitted) => admitted,
+        Err(error) => return json_response::reject(&error, permit),
     };
-    let mut response = dispatch.try_versions(&app, &names, ticket).await;
-    if let Some(standing) = app.backend.budget(&dispatch.who) {
-        rate_limit_headers::tell(response.headers_mut(), standing);
+    let mut response = admitted.try_versions(&app, &context, permit).await;
+    if let Some(status) = app.backend.rate_limit_status(&admitted.identity) {
+        rate_limit_headers::insert(response.headers_mut(), status);
     }
     response
 }
 
-impl<R: ApiRequest> Dispatch<R> {
-    async fn admit(app: &App, ticket: &mut Ticket, request: Request<Body>) -> Result<Self, Fault> {
-        let caller = app.authorize(request.headers())?;
+impl<R: ApiRequest> AdmittedRequest<R> {
+    async fn admit(app: &AppState, permit: &mut AdmissionPermit, request: Request<Body>) -> Result<Self, RequestError> {
+        let caller = app.authenticate(request.headers())?;
         let priority = header_priority(request.headers())?;
-        let manner = app.manner(request.headers(), &caller)?;
-        app.admit(ticket, &caller, &request)?;
-        let body = Bytes::from(app.body(ticket, request).await?);
-        ticket.retain_body(body.len());
-        let mut parsed: R = parse(app, ticket, body.clone()).await?;
+        let routing = app.parse_routing_headers(request.headers(), &caller)?;
+        app.admit(permit, &caller, &request)?;
+        let body = Bytes::from(app.read_body(permit, request).await?);
+        permit.retain_body(body.len());
+        let mut parsed: R = parse(app, permit, body.clone()).await?;
         let params = parsed.params_mut();
-        let who = caller.asks(priority, params.priority)?;
+        let identity = caller.request_identity(priority, params.priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
-        let model = ModelId::new(&params.model).map_err(|_| app.unserved_model(&params.model))?;
-        app.backend.reach(&model).await;
-        let conversation = match &manner.session {
-            Some(session) => ConversationKey::from_session((&who.tenant, &model), session),
-            None => parsed.conversation_key(&who.tenant),
+        let model = ModelId::new(&params.model).map_err(|_| app.unserved_model_error(&params.model))?;
+        app.backend.wait_until_routable(&model).await;
+        let conversation = match &routing.session {
+            Some(session) => ConversationKey::from_session((&identity.tenant, &model), session),
+            None => parsed.conversation_key(&identity.tenant),
         };
-        Ok(Self { body, parsed: Some(parsed), who, cache_salt, manner, model, conversation })
+        Ok(Self { body, parsed: Some(parsed), identity, cache_salt, routing, model, conversation })
     }
 
     /// Tries the model's versions in order of preference until one responds.
-    async fn try_versions(&mut self, app: &App, names: &Names, mut ticket: Ticket) -> Response {
+    async fn try_versions(&mut self, app: &AppState, context: &RequestContext, mut permit: AdmissionPermit) -> Response {
         let mut tried = Vec::new();
         let mut failures = Vec::new();
         while tried.len() < MAX_VERSIONS_TRIED
             && let Some(ServedModel { card, version, capacity, .. }) = self.next_version(app, &tried)
         {
             let context_length = card.context_length;
-            let result = match app.with_timeout(ticket.since(), self.preprocess(app, &mut ticket, card)).await {
+            let result = match app.with_timeout(permit.arrived_at(), self.preprocess(app, &mut permit, card)).await {
                 Ok(job) => {
-                    respond(app, RequestMeta { names, who: &self.who, manner: &self.manner, capacity }, ticket, job)
+                    respond(app, RequestMeta { context, identity: &self.identity, routing: &self.routing, capacity }, permit, job)
                         .await
                 }
-                Err(fault) => Err(RunFault { fault, ticket }),
+                Err(error) => Err(FailedRequest { error, permit }),
             };
             match result {
                 Ok(mut response) => {
                     app.version_affinity().record(self.conversation, version);
                     if let Ok(value) = HeaderValue::try_from(version.to_string()) {
-                        response.headers_mut().insert(MODEL_VERSION, value);
+                        response.headers_mut().insert(MODEL_VERSION_HEADER, value);
                     }
                     return response;
                 }
-                Err(failure) if is_version_specific(&failure.fault) => {
-                    ticket = failure.ticket;
+                Err(failure) if is_version_specific(&failure.error) => {
+                    permit = failure.permit;
                     tried.push(version);
-                    failures.push((failure.fault, context_length));
+                    failures.push((failure.error, context_length));
                 }
-                Err(failure) => return json_response::refuse(&failure.fault, failure.ticket),
+                Err(failure) => return json_response::reject(&failure.error, failure.permit),
             }
         }
-        // A retryable error takes precedence, then the error of the version with the longest context.
-        let best = failures.into_iter().max_by_key(|(fault, context)| (fault.answer().retry_after.is_some(), *context));
-        json_response::refuse(&best.map_or_else(|| app.unserved_model(self.model.as_str()), |(fault, _)| fault), ticket)
+        // A retryable error takes precedence, then the error of the version with the longest
+        // context.
+        let best = failures.into_iter().max_by_key(|(error, length)| (error.to_api_error().retry_after.is_some(), *length));
+        json_response::reject(&best.map_or_else(|| app.unserved_model_error(self.model.as_str()), |(error, _)| error), permit)
     }
 
-    /// Reads the catalog on every call, because a new version may have appeared while the request was queued.
-    fn next_version(&self, app: &App, tried: &[ModelVersion]) -> Option<ServedModel> {
-        let constraints = Wishes { adapter: self.manner.adapter.clone(), ..self.manner.wishes.clone() };
+    /// Reads the catalog on every call, because a new version may have appeared while the request
+    /// was queued.
+    fn next_version(&self, app: &AppState, tried: &[ModelVersion]) -> Option<ServedModel> {
+        let constraints = RoutingConstraints { adapter: self.routing.adapter.clone(), ..self.routing.constraints.clone() };
         let mut candidates = app.backend.versions(&self.model, &constraints);
         candidates.retain(|served| !tried.contains(&served.version));
         if candidates.len() > 1 {
@@ -156,38 +159,38 @@ impl<R: ApiRequest> Dispatch<R> {
 
     async fn preprocess(
         &mut self,
-        app: &App,
-        ticket: &mut Ticket,
+        app: &AppState,
+        permit: &mut AdmissionPermit,
         card: ModelCard,
-    ) -> Result<PreprocessedRequest, Fault> {
+    ) -> Result<PreprocessedRequest, RequestError> {
         let mut request = match self.parsed.take() {
             Some(request) => request,
-            None => parse(app, ticket, self.body.clone()).await?,
+            None => parse(app, permit, self.body.clone()).await?,
         };
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
-        request.preprocess(app, ticket, card).await
+        request.preprocess(app, permit, card).await
     }
 }
 
-async fn parse<R: ApiRequest>(app: &App, ticket: &mut Ticket, body: Bytes) -> Result<R, Fault> {
+async fn parse<R: ApiRequest>(app: &AppState, permit: &mut AdmissionPermit, body: Bytes) -> Result<R, RequestError> {
     let limits = app.config.limits.request;
-    let parsed = app.pool.run(ticket.tenant(), body.len(), move || R::parse(&body, &limits)).await??;
-    ticket.set_memory(parsed.heap_bytes())?;
+    let parsed = app.pool.run(permit.tenant(), body.len(), move || R::parse(&body, &limits)).await??;
+    permit.set_memory(parsed.heap_bytes())?;
     Ok(parsed)
 }
 
-/// Returns whether another model version might serve a request that failed with `fault`.
-fn is_version_specific(fault: &Fault) -> bool {
+/// Returns whether another model version might serve a request that failed with `error`.
+fn is_version_specific(error: &RequestError) -> bool {
     use GenerateError::ContextLength;
     use GenerateError::Invalid;
     use GenerateError::Overloaded;
     use GenerateError::Unavailable;
     use GenerateError::WorkerLost;
-    match fault {
-        Fault::Validate(_) | Fault::Prompt(_) => true,
-        Fault::Generate(error) => {
+    match error {
+        RequestError::Validation(_) | RequestError::Prompt(_) => true,
+        RequestError::Generate(cause) => {
             matches!(
-                error,
+                cause,
                 ContextLength { .. } | Invalid { .. } | Overloaded { .. } | Unavailable(_) | WorkerLost { .. }
             )
         }

@@ -1,4 +1,4 @@
-//! `GET /v1/models` and `GET /v1/models/{id}`, from what this node knows.
+//! `GET /v1/models` and `GET /v1/models/{id}`, served from local state.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,20 +11,20 @@ use bytes::BytesMut;
 use hyper::HeaderMap;
 use starling_protocol::model::ModelCard;
 
-use crate::state::App;
-use crate::state::buffer;
-use crate::error::Fault;
+use crate::state::AppState;
+use crate::state::response_buffer;
+use crate::error::RequestError;
 use crate::metrics::Route;
 use crate::openai::json_writer;
 use crate::http::json_response;
 
-/// All models that can be asked for now.
-pub(crate) async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
-    let ticket = app.admission.arrive(Route::Models);
-    if let Err(fault) = app.authorize(&headers) {
-        return json_response::refuse(&fault.into(), ticket);
+/// Lists the routable models.
+pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
+    let permit = app.admission.begin_request(Route::Models);
+    if let Err(error) = app.authenticate(&headers) {
+        return json_response::reject(&error.into(), permit);
     }
-    let mut out = buffer();
+    let mut out = response_buffer();
     out.extend_from_slice(b"{\"object\":\"list\",\"data\":[");
     // Each model is listed once, with its longest context.
     let mut models = app.backend.models();
@@ -34,37 +34,37 @@ pub(crate) async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Res
         if index > 0 {
             out.extend_from_slice(b",");
         }
-        write(&mut out, &served.card);
+        write_model(&mut out, &served.card);
     }
     out.extend_from_slice(b"]}");
-    json_response::document(out.freeze(), ticket)
+    json_response::ok(out.freeze(), permit)
 }
 
-/// One of them. Slashes in its name may be written as they are or as `%2F`.
-pub(crate) async fn one(
-    State(app): State<Arc<App>>,
+/// Returns one model. Slashes in its name may be literal or `%2F`.
+pub(crate) async fn retrieve(
+    State(app): State<Arc<AppState>>,
     name: Result<Path<String>, PathRejection>,
     headers: HeaderMap,
 ) -> Response {
-    let ticket = app.admission.arrive(Route::Models);
-    // A name that is not UTF-8 is nobody's, like the empty one.
+    let permit = app.admission.begin_request(Route::Models);
+    // A name that is not UTF-8 is rejected like an empty one.
     let name = name.map_or_else(|_| String::new(), |Path(name)| name);
-    let card = app.authorize(&headers).map_err(Fault::from).and_then(|_| app.card(&name));
+    let card = app.authenticate(&headers).map_err(RequestError::from).and_then(|_| app.model_card(&name));
     match card {
         Ok(card) => {
-            let mut out = buffer();
-            write(&mut out, &card);
-            json_response::document(out.freeze(), ticket)
+            let mut out = response_buffer();
+            write_model(&mut out, &card);
+            json_response::ok(out.freeze(), permit)
         }
-        Err(fault) => json_response::refuse(&fault, ticket),
+        Err(error) => json_response::reject(&error, permit),
     }
 }
 
-fn write(out: &mut BytesMut, card: &ModelCard) {
+fn write_model(out: &mut BytesMut, card: &ModelCard) {
     out.extend_from_slice(b"{\"id\":");
-    json_writer::string(out, card.id.as_str());
-    // Models have no date here; clients want a number.
+    json_writer::write_string(out, card.id.as_str());
+    // Models have no creation time, but clients require the field.
     out.extend_from_slice(b",\"object\":\"model\",\"created\":0,\"owned_by\":\"starling\",\"max_model_len\":");
-    json_writer::integer(out, u64::from(card.context_length));
+    json_writer::write_integer(out, u64::from(card.context_length));
     out.extend_from_slice(b"}");
 }

@@ -1,7 +1,9 @@
-//! The tokenizer pool: runs parsing, template rendering, tokenization and serialization off the async runtime.
+//! The tokenizer pool: runs parsing, template rendering, tokenization and serialization off the
+//! async runtime.
 //!
-//! A job waits first for one of its tenant's slots and then, in FIFO order, for a thread. One tenant's backlog
-//! therefore never queues ahead of another tenant. The number of waiting jobs is bounded by the request permits.
+//! A job waits first for one of its tenant's slots and then, in FIFO order, for a thread. One
+//! tenant's backlog therefore never queues ahead of another tenant. The number of waiting jobs is
+//! bounded by the request permits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,11 +14,12 @@ use std::sync::Weak;
 use starling_protocol::generate::GenerateError;
 use tokio::sync::Semaphore;
 
-use crate::error::Fault;
+use crate::error::RequestError;
 use crate::quota::Tenant;
 
-/// Jobs up to this size run on the calling task, because a thread handoff would cost more than the job.
-const INLINE_BYTES_MAX: usize = 8 * 1024;
+/// Jobs up to this size run on the calling task, because a thread handoff would cost more than the
+/// job.
+const MAX_INLINE_BYTES: usize = 8 * 1024;
 
 /// A bounded pool of blocking threads with a per-tenant share.
 #[derive(Debug)]
@@ -40,13 +43,13 @@ impl TokenizerPool {
         tenant: Option<&Tenant>,
         bytes: usize,
         job: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Fault> {
-        if bytes <= INLINE_BYTES_MAX {
+    ) -> Result<T, RequestError> {
+        if bytes <= MAX_INLINE_BYTES {
             return Ok(job());
         }
         // The semaphores are never closed.
         let slot = match tenant.filter(|tenant| tenant.share_percent < 100) {
-            Some(tenant) => self.slots_of(tenant).acquire_owned().await.ok(),
+            Some(tenant) => self.tenant_slots(tenant).acquire_owned().await.ok(),
             None => None,
         };
         let thread = self.threads.clone().acquire_owned().await.ok();
@@ -58,7 +61,7 @@ impl TokenizerPool {
         task.await.map_err(|_| GenerateError::Internal("a tokenizer pool job panicked".to_owned()).into())
     }
 
-    fn slots_of(&self, tenant: &Tenant) -> Arc<Semaphore> {
+    fn tenant_slots(&self, tenant: &Tenant) -> Arc<Semaphore> {
         let mut tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(slots) = tenants.get(&tenant.name).and_then(Weak::upgrade) {
             return slots;

@@ -1,7 +1,6 @@
 //! Cache of loaded tokenizers and chat templates, keyed by bundle digest.
 //!
-//! A bundle is fetched and parsed once, however many requests wait for it; a failure is not kept. Models
-//! that nobody serves any more are forgotten by [`PromptModels::retain`].
+//! Concurrent requests share one load, and failures are not cached.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -13,41 +12,40 @@ use starling_protocol::model::ModelCard;
 use tokio::sync::OnceCell;
 
 use crate::backend::Backend;
-use crate::error::Fault;
+use crate::error::RequestError;
 use super::tokenizer_pool::TokenizerPool;
 use crate::preprocess::PromptError;
-use crate::preprocess::PromptModel;
+use crate::preprocess::ModelTokenizer;
 use crate::preprocess::chat_template::TemplateLimits;
 
-type Slot = Arc<OnceCell<Arc<PromptModel>>>;
+type Slot = Arc<OnceCell<Arc<ModelTokenizer>>>;
 
-/// The models a gateway has loaded.
 #[derive(Debug)]
-pub(crate) struct PromptModels {
+pub(crate) struct TokenizerRegistry {
     slots: Mutex<HashMap<String, Slot>>,
     pool: Arc<TokenizerPool>,
     limits: TemplateLimits,
 }
 
-impl PromptModels {
+impl TokenizerRegistry {
     /// An empty cache that loads models in `pool`.
     pub(crate) fn new(pool: Arc<TokenizerPool>, limits: TemplateLimits) -> Self {
         Self { slots: Mutex::default(), pool, limits }
     }
 
-    /// The model of a card, loaded when it is asked for first.
-    pub(crate) async fn get(&self, backend: &dyn Backend, card: &ModelCard) -> Result<Arc<PromptModel>, Fault> {
+    /// Returns the model's tokenizer, loading it on first use.
+    pub(crate) async fn get(&self, backend: &dyn Backend, card: &ModelCard) -> Result<Arc<ModelTokenizer>, RequestError> {
         let slot = self.slot(&card.bundle_digest);
         let load = || async {
             let bundle = backend.bundle(card).await?;
             let limits = self.limits;
-            let model = self.pool.run(None, usize::MAX, move || PromptModel::new(&bundle, limits)).await??;
-            Ok::<_, Fault>(Arc::new(model))
+            let tokenizer = self.pool.run(None, usize::MAX, move || ModelTokenizer::new(&bundle, limits)).await??;
+            Ok::<_, RequestError>(Arc::new(tokenizer))
         };
         slot.get_or_try_init(load).await.cloned()
     }
 
-    /// Forgets every model whose digest is not among `digests`. Requests that use one keep it.
+    /// Evicts tokenizers that are not in `digests`. In-flight requests keep their references.
     pub(crate) fn retain(&self, digests: &HashSet<String>) {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner).retain(|digest, _| digests.contains(digest));
     }
@@ -58,7 +56,7 @@ impl PromptModels {
     }
 }
 
-impl From<PromptError> for Fault {
+impl From<PromptError> for RequestError {
     fn from(error: PromptError) -> Self {
         Self::Prompt(error)
     }

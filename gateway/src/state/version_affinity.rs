@@ -1,10 +1,12 @@
 //! Keeps a conversation on one model version.
 //!
-//! A new conversation is assigned by rendezvous hashing of its first turn, so gateways agree without shared state.
-//! Because capacities shift during a rollout, each gateway also remembers the version of recent conversations.
+//! A new conversation is assigned by rendezvous hashing of its first turn, so gateways agree
+//! without shared state. Because capacities shift during a rollout, each gateway also remembers the
+//! version of recent conversations.
 //!
-//! Unrelated requests can have the same first turn, such as a few-shot preamble. Once a prefix has been continued too
-//! often to be one conversation, its requests are hashed by their full content, so they cannot overload one version.
+//! Unrelated requests can have the same first turn, such as a few-shot preamble. Once a prefix has
+//! been continued too often to be one conversation, its requests are hashed by their full content,
+//! so they cannot overload one version.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -28,7 +30,8 @@ pub(crate) enum ConversationKey {
     Session(u64),
     /// Hash of a text prompt, or of a chat without an assistant message.
     FirstTurn(u64),
-    /// Hashes of the messages before the first assistant message, before the last one, and of all messages.
+    /// Hashes of the messages before the first assistant message, before the last one, and of all
+    /// messages.
     FollowUp { first: u64, previous: u64, current: u64 },
 }
 
@@ -47,7 +50,8 @@ impl ConversationKey {
         let mut previous = 0;
         for message in messages {
             if message["role"] == "assistant" {
-                // Not hashed: clients rewrite earlier assistant messages, for example to drop reasoning.
+                // Not hashed: clients rewrite earlier assistant messages, for example to drop
+                // reasoning.
                 previous = hasher.finish();
                 first.get_or_insert(previous);
             } else {

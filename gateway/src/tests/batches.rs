@@ -7,59 +7,59 @@ use serde_json::json;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::Local;
-use crate::fixtures::cluster::Accept;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Frames;
-use crate::fixtures::cluster::Plan;
+use super::client::TestGateway;
+use crate::fixtures::cluster::AcceptBehavior;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockFrames;
+use crate::fixtures::cluster::MockResponse;
 
-fn overloaded() -> Plan {
-    Plan { accept: Accept::Refuse(GenerateError::Overloaded { retry_after_ms: 1 }), frames: Frames::List(Vec::new()) }
+fn overloaded() -> MockResponse {
+    MockResponse { accept: AcceptBehavior::Reject(GenerateError::Overloaded { retry_after_ms: 1 }), frames: MockFrames::List(Vec::new()) }
 }
 
 #[tokio::test]
 async fn admitted_batch_survives_queue_rejections_and_keeps_its_seeds() {
     let queued = AtomicUsize::new(0);
-    let cluster = Cluster::new(move |call| {
+    let cluster = MockCluster::new(move |call| {
         if call.part.best_effort || queued.fetch_add(1, Ordering::Relaxed) % 2 == 1 {
             return overloaded();
         }
         assert_eq!(call.spec.choices, 1);
         assert_eq!(call.part.prompt_charged, call.spec.sampling.seed != 7);
-        Plan::text(&format!("{}/{}", call.part.index, call.spec.sampling.seed), FinishReason::Stop)
+        MockResponse::text(&format!("{}/{}", call.part.index, call.spec.sampling.seed), FinishReason::Stop)
     });
-    let reply =
-        Local::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "seed": 7, "stream": true})).await;
-    let texts: Vec<String> = reply.streamed(4).into_iter().map(|(text, _)| text).collect();
+    let response =
+        TestGateway::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "seed": 7, "stream": true})).await;
+    let texts: Vec<String> = response.streamed_choices(4).into_iter().map(|(text, _)| text).collect();
     assert_eq!(texts, ["0/7", "1/8", "2/7", "3/8"]);
-    cluster.running(0).await;
+    cluster.wait_for_running(0).await;
 }
 
 #[tokio::test]
 async fn rejected_first_sequence_rejects_the_batch() {
-    let cluster = Cluster::new(|_| overloaded());
-    let reply = Local::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "stream": true})).await;
-    assert_eq!(reply.status, 503);
+    let cluster = MockCluster::new(|_| overloaded());
+    let response = TestGateway::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "stream": true})).await;
+    assert_eq!(response.status, 503);
 }
 
 #[tokio::test]
 async fn admitted_batch_waits_for_a_restarting_worker() {
     let queued = AtomicUsize::new(0);
-    let cluster = Cluster::new(move |call| {
+    let cluster = MockCluster::new(move |call| {
         if call.part.best_effort || (1..4).contains(&queued.fetch_add(1, Ordering::Relaxed)) {
-            return Plan { accept: Accept::Refuse(GenerateError::Unavailable(String::new())), ..overloaded() };
+            return MockResponse { accept: AcceptBehavior::Reject(GenerateError::Unavailable(String::new())), ..overloaded() };
         }
-        Plan::text("x", FinishReason::Stop)
+        MockResponse::text("x", FinishReason::Stop)
     });
-    assert_eq!(Local::new(&cluster).completions(json!({"prompt": ["a", "b"]})).await.status, 200);
+    assert_eq!(TestGateway::new(&cluster).completions(json!({"prompt": ["a", "b"]})).await.status, 200);
 }
 
 #[tokio::test]
 async fn four_choices_run_in_parallel_without_spare_capacity() {
-    let cluster = Cluster::new(|call| if call.part.best_effort { overloaded() } else { Plan::hang(Vec::new()) });
-    let gateway = Local::new(&cluster);
+    let cluster = MockCluster::new(|call| if call.part.best_effort { overloaded() } else { MockResponse::hang(Vec::new()) });
+    let gateway = TestGateway::new(&cluster);
     tokio::select! {
         _ = gateway.completions(json!({"prompt": "a", "n": 4})) => panic!("the request ended"),
-        () = cluster.running(4) => {}
+        () = cluster.wait_for_running(4) => {}
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that leave, at every point: CNT faults over real sockets.
+//! Tests for cancellation and permit release on client disconnect.
 
 use std::time::Duration;
 
@@ -7,131 +7,131 @@ use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 use tokio::net::TcpStream;
 
-use super::client::Local;
-use super::client::Remote;
+use super::client::TestGateway;
+use super::client::TestServer;
 use super::client::read_until;
 use crate::GatewayConfig;
 use crate::Limits;
-use crate::fixtures::byte;
-use crate::fixtures::cluster::Accept;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Frames;
-use crate::fixtures::cluster::Plan;
+use crate::fixtures::byte_token;
+use crate::fixtures::cluster::AcceptBehavior;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockFrames;
+use crate::fixtures::cluster::MockResponse;
 use crate::fixtures::frame;
 
-/// Leaves after `needle` was read (at once when it is empty) and expects the work to end.
-async fn leaves(plan: fn() -> Plan, fields: Value, needle: &str) {
-    let cluster = Cluster::new(move |_| plan());
-    let remote = Remote::new(&cluster, GatewayConfig::default()).await;
-    let mut stream: TcpStream = remote.ask(fields).await;
-    cluster.running(1).await;
+/// Disconnects after reading `needle` (immediately if empty) and waits for the cancellation.
+async fn assert_disconnect_cancels(script: fn() -> MockResponse, fields: Value, needle: &str) {
+    let cluster = MockCluster::new(move |_| script());
+    let server = TestServer::new(&cluster, GatewayConfig::default()).await;
+    let mut stream: TcpStream = server.send_chat(fields).await;
+    cluster.wait_for_running(1).await;
     if !needle.is_empty() {
         read_until(&mut stream, needle).await;
     }
     drop(stream);
-    cluster.running(0).await;
+    cluster.wait_for_running(0).await;
 }
 
 #[tokio::test]
-async fn cnt_05_a_client_that_leaves_before_the_head_cancels() {
-    let never = || Plan { accept: Accept::Never, frames: Frames::List(Vec::new()) };
-    leaves(never, json!({"stream": true}), "").await;
+async fn disconnect_before_response_headers_cancels() {
+    let never = || MockResponse { accept: AcceptBehavior::Never, frames: MockFrames::List(Vec::new()) };
+    assert_disconnect_cancels(never, json!({"stream": true}), "").await;
 }
 
 #[tokio::test]
-async fn cnt_05_a_client_that_leaves_before_the_first_token_cancels() {
-    leaves(|| Plan::hang(Vec::new()), json!({"stream": true}), "HTTP/1.1 200").await;
+async fn disconnect_before_first_token_cancels() {
+    assert_disconnect_cancels(|| MockResponse::hang(Vec::new()), json!({"stream": true}), "HTTP/1.1 200").await;
 }
 
 #[tokio::test]
-async fn cnt_05_a_client_that_leaves_in_the_stream_cancels() {
-    leaves(|| Plan::hang(vec![frame(0, &[byte(b'a')], None)]), json!({"stream": true}), "\"a\"").await;
+async fn disconnect_mid_stream_cancels() {
+    assert_disconnect_cancels(|| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]), json!({"stream": true}), "\"a\"").await;
 }
 
 #[tokio::test]
-async fn cnt_05_a_client_that_leaves_a_unary_request_cancels() {
-    leaves(|| Plan::hang(vec![frame(0, &[byte(b'a')], None)]), json!({}), "").await;
+async fn disconnect_during_unary_request_cancels() {
+    assert_disconnect_cancels(|| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]), json!({}), "").await;
 }
 
 #[tokio::test]
-async fn http_200_is_said_only_when_a_worker_has_accepted() {
-    let cluster = Cluster::new(|_| Plan { accept: Accept::Never, frames: Frames::List(Vec::new()) });
-    let config = GatewayConfig { request_ms_max: 200, ..Default::default() };
-    let reply = Local::with(&cluster, config).chat(json!({"stream": true})).await;
+async fn status_200_is_sent_only_after_a_worker_accepts() {
+    let cluster = MockCluster::new(|_| MockResponse { accept: AcceptBehavior::Never, frames: MockFrames::List(Vec::new()) });
+    let config = GatewayConfig { request_timeout_ms: 200, ..Default::default() };
+    let reply = TestGateway::with_config(&cluster, config).chat(json!({"stream": true})).await;
     assert_eq!((reply.status.as_u16(), reply.json()["error"]["code"].as_str()), (504, Some("deadline_exceeded")));
-    cluster.running(0).await;
+    cluster.wait_for_running(0).await;
 }
 
 #[tokio::test]
-async fn cnt_06_permits_come_back_from_clients_that_vanish_and_stay_while_a_body_lives() {
-    let cluster = Cluster::new(|call| match call.spec.sampling.seed % 3 {
-        0 => Plan { accept: Accept::Never, frames: Frames::List(Vec::new()) },
-        1 => Plan::hang(Vec::new()),
-        _ => Plan::hang(vec![frame(0, &[byte(b'a')], None)]),
+async fn permits_are_released_on_disconnect_and_held_while_streaming() {
+    let cluster = MockCluster::new(|call| match call.spec.sampling.seed % 3 {
+        0 => MockResponse { accept: AcceptBehavior::Never, frames: MockFrames::List(Vec::new()) },
+        1 => MockResponse::hang(Vec::new()),
+        _ => MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]),
     });
-    let config = GatewayConfig { limits: Limits { requests_max: 2, ..Limits::default() }, ..Default::default() };
-    let remote = Remote::new(&cluster, config).await;
+    let config = GatewayConfig { limits: Limits { max_requests: 2, ..Limits::default() }, ..Default::default() };
+    let server = TestServer::new(&cluster, config).await;
     for seed in 0..20 {
-        let mut stream = remote.ask(json!({"stream": seed % 2 == 0, "seed": seed})).await;
+        let mut stream = server.send_chat(json!({"stream": seed % 2 == 0, "seed": seed})).await;
         if seed % 3 == 2 && seed % 2 == 0 {
             read_until(&mut stream, "HTTP/1.1").await;
         }
         drop(stream);
     }
-    cluster.running(0).await;
-    // Permits are given back right after the work; ask until two are there.
-    let mut held = Vec::new();
-    let all = async {
-        while held.len() < 2 {
-            let mut stream = remote.ask(json!({"stream": true, "seed": 2})).await;
+    cluster.wait_for_running(0).await;
+    // Permits are released shortly after cancellation, so retry until both are acquired.
+    let mut streams = Vec::new();
+    let acquire_both = async {
+        while streams.len() < 2 {
+            let mut stream = server.send_chat(json!({"stream": true, "seed": 2})).await;
             if read_until(&mut stream, "\r\n\r\n").await.starts_with("HTTP/1.1 200") {
-                held.push(stream);
+                streams.push(stream);
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), all).await.expect("two permits come back");
-    let mut third = remote.ask(json!({"stream": true, "seed": 2})).await;
-    let refused = read_until(&mut third, "overloaded").await;
-    assert!(refused.starts_with("HTTP/1.1 503") && refused.contains("retry-after: 1"), "{refused}");
-    drop(held);
-    cluster.running(0).await;
+    tokio::time::timeout(Duration::from_secs(10), acquire_both).await.expect("both permits are released");
+    let mut third = server.send_chat(json!({"stream": true, "seed": 2})).await;
+    let rejected = read_until(&mut third, "overloaded").await;
+    assert!(rejected.starts_with("HTTP/1.1 503") && rejected.contains("retry-after: 1"), "{rejected}");
+    drop(streams);
+    cluster.wait_for_running(0).await;
 }
 
 #[tokio::test]
-async fn cnt_02_a_permit_is_held_to_the_end_of_the_body_in_every_way() {
-    let cluster = Cluster::new(|_| Plan::text("x", FinishReason::Stop));
-    let local = Local::with(
+async fn permit_is_released_after_unary_streaming_and_error_responses() {
+    let cluster = MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop));
+    let gateway = TestGateway::with_config(
         &cluster,
-        GatewayConfig { limits: Limits { requests_max: 1, ..Limits::default() }, ..Default::default() },
+        GatewayConfig { limits: Limits { max_requests: 1, ..Limits::default() }, ..Default::default() },
     );
     for _ in 0..3 {
-        assert_eq!(local.chat(json!({})).await.status, 200);
-        assert_eq!(local.chat(json!({"stream": true})).await.status, 200);
-        assert_eq!(local.chat(json!({"max_tokens": 0})).await.status, 400);
+        assert_eq!(gateway.chat(json!({})).await.status, 200);
+        assert_eq!(gateway.chat(json!({"stream": true})).await.status, 200);
+        assert_eq!(gateway.chat(json!({"max_tokens": 0})).await.status, 400);
     }
-    assert_eq!((local.app.admission.in_flight(), local.app.admission.permits_free()), (0, 1));
+    assert_eq!((gateway.app.admission.in_flight(), gateway.app.admission.available_permits()), (0, 1));
 }
 
 #[tokio::test]
-async fn cnt_07_requests_of_every_route_and_of_every_prompt_count_as_load() {
-    let cluster = Cluster::new(|_| Plan::hang(Vec::new()));
-    let remote = Remote::new(
+async fn concurrency_limit_covers_all_generation_routes() {
+    let cluster = MockCluster::new(|_| MockResponse::hang(Vec::new()));
+    let server = TestServer::new(
         &cluster,
-        GatewayConfig { limits: Limits { requests_max: 3, ..Limits::default() }, ..Default::default() },
+        GatewayConfig { limits: Limits { max_requests: 3, ..Limits::default() }, ..Default::default() },
     )
     .await;
     let many = json!({"model": "m", "prompt": ["a", "b", "c"], "stream": true}).to_string();
     let one = json!({"model": "m", "prompt": "a"}).to_string();
-    let mut held = vec![remote.ask(json!({"stream": true})).await];
-    cluster.running(1).await;
-    held.push(remote.ask_on("/v1/completions", &many).await);
-    cluster.running(4).await;
-    held.push(remote.ask_on("/v1/completions", &one).await);
-    cluster.running(5).await;
+    let mut streams = vec![server.send_chat(json!({"stream": true})).await];
+    cluster.wait_for_running(1).await;
+    streams.push(server.send_post("/v1/completions", &many).await);
+    cluster.wait_for_running(4).await;
+    streams.push(server.send_post("/v1/completions", &one).await);
+    cluster.wait_for_running(5).await;
     for path in ["/v1/completions", "/v1/chat/completions"] {
-        let refused = read_until(&mut remote.ask_on(path, &one).await, "overloaded").await;
-        assert!(refused.starts_with("HTTP/1.1 503"), "{path}: {refused}");
+        let rejected = read_until(&mut server.send_post(path, &one).await, "overloaded").await;
+        assert!(rejected.starts_with("HTTP/1.1 503"), "{path}: {rejected}");
     }
-    drop(held);
-    cluster.running(0).await;
+    drop(streams);
+    cluster.wait_for_running(0).await;
 }

@@ -1,4 +1,4 @@
-//! A client: in process for what is said, over a socket for how it is sent and for leaving early.
+//! Test harnesses: an in-process gateway, and a TCP server for connection-level tests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,18 +21,18 @@ use tower::ServiceExt as _;
 use crate::DrainReport;
 use crate::Gateway;
 use crate::GatewayConfig;
-use crate::state::App;
-use crate::fixtures::cluster::Cluster;
+use crate::state::AppState;
+use crate::fixtures::cluster::MockCluster;
 use crate::server;
 
-/// A reply, read to its end.
-pub(super) struct Reply {
+/// A fully buffered response.
+pub(super) struct TestResponse {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Vec<u8>,
 }
 
-impl Reply {
+impl TestResponse {
     pub(super) fn text(&self) -> String {
         String::from_utf8(self.body.clone()).expect("UTF-8")
     }
@@ -41,7 +41,7 @@ impl Reply {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.text()))
     }
 
-    /// The error's field, after checking the envelope.
+    /// Validates the error envelope and returns its `param`.
     pub(super) fn error_param(&self) -> Option<String> {
         let value = self.json();
         let error = value["error"].as_object().unwrap_or_else(|| panic!("no envelope: {value}"));
@@ -53,7 +53,7 @@ impl Reply {
         error["param"].as_str().map(str::to_owned)
     }
 
-    /// The events of a stream: JSON, with the closing mark as a string.
+    /// Parses the SSE events. `[DONE]` becomes a JSON string.
     pub(super) fn events(&self) -> Vec<Value> {
         let text = self.text();
         let lines = text.split("\n\n").filter(|event| !event.is_empty() && !event.starts_with(':'));
@@ -66,57 +66,57 @@ impl Reply {
     }
 
     /// The text of each choice of a chat stream, and its finish reasons.
-    pub(super) fn streamed(&self, choices: usize) -> Vec<(String, Vec<String>)> {
-        let mut all = vec![(String::new(), Vec::new()); choices];
+    pub(super) fn streamed_choices(&self, choices: usize) -> Vec<(String, Vec<String>)> {
+        let mut outputs = vec![(String::new(), Vec::new()); choices];
         for event in self.events() {
             for choice in event["choices"].as_array().into_iter().flatten() {
-                let (text, finishes) = &mut all[choice["index"].as_u64().expect("an index") as usize];
-                let piece = choice["delta"]["content"].as_str().or(choice["text"].as_str());
-                text.push_str(piece.unwrap_or(""));
+                let (text, finishes) = &mut outputs[choice["index"].as_u64().expect("an index") as usize];
+                let delta = choice["delta"]["content"].as_str().or(choice["text"].as_str());
+                text.push_str(delta.unwrap_or(""));
                 finishes.extend(choice["finish_reason"].as_str().map(str::to_owned));
             }
         }
-        all
+        outputs
     }
 }
 
-/// A gateway without a socket.
-pub(super) struct Local {
-    pub(super) app: Arc<App>,
+/// Calls the router in process.
+pub(super) struct TestGateway {
+    pub(super) app: Arc<AppState>,
     router: Router,
 }
 
-impl Local {
-    pub(super) fn new(cluster: &Arc<Cluster>) -> Self {
-        Self::with(cluster, GatewayConfig::default())
+impl TestGateway {
+    pub(super) fn new(cluster: &Arc<MockCluster>) -> Self {
+        Self::with_config(cluster, GatewayConfig::default())
     }
 
-    pub(super) fn with(cluster: &Arc<Cluster>, config: GatewayConfig) -> Self {
-        let app = server::app(config, cluster.clone(), Arc::new(|| "metrics\n".into()));
+    pub(super) fn with_config(cluster: &Arc<MockCluster>, config: GatewayConfig) -> Self {
+        let app = server::build_state(config, cluster.clone(), Arc::new(|| "metrics\n".into()));
         Self { router: server::router(app.clone()), app }
     }
 
-    pub(super) async fn send(&self, request: Request<Body>) -> Reply {
+    pub(super) async fn send(&self, request: Request<Body>) -> TestResponse {
         let response = self.router.clone().oneshot(request).await.expect("infallible");
         let (head, body) = response.into_parts();
         let body = body.collect().await.expect("a whole body").to_bytes().to_vec();
-        Reply { status: head.status, headers: head.headers, body }
+        TestResponse { status: head.status, headers: head.headers, body }
     }
 
-    pub(super) async fn get(&self, path: &str) -> Reply {
-        self.send(Request::get(path).body(Body::empty()).expect("a good request")).await
+    pub(super) async fn get(&self, path: &str) -> TestResponse {
+        self.send(Request::get(path).body(Body::empty()).expect("a valid request")).await
     }
 
-    pub(super) async fn post(&self, path: &str, body: impl Into<Body>) -> Reply {
+    pub(super) async fn post(&self, path: &str, body: impl Into<Body>) -> TestResponse {
         let request = Request::post(path).header("content-type", "application/json");
-        self.send(request.body(body.into()).expect("a good request")).await
+        self.send(request.body(body.into()).expect("a valid request")).await
     }
 
-    pub(super) async fn chat(&self, extra: Value) -> Reply {
+    pub(super) async fn chat(&self, extra: Value) -> TestResponse {
         self.post("/v1/chat/completions", chat_body(extra)).await
     }
 
-    pub(super) async fn completions(&self, extra: Value) -> Reply {
+    pub(super) async fn completions(&self, extra: Value) -> TestResponse {
         self.post("/v1/completions", with_fields(json!({"model": "m", "prompt": "hi"}), extra)).await
     }
 }
@@ -133,32 +133,32 @@ pub(super) fn chat_body(extra: Value) -> String {
     with_fields(json!({"model": "m", "messages": [{"role": "user", "content": "hi"}]}), extra)
 }
 
-/// A gateway with a socket.
-pub(super) struct Remote {
+/// A gateway on a loopback TCP port.
+pub(super) struct TestServer {
     pub(super) address: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
-    served: JoinSet<DrainReport>,
+    task: JoinSet<DrainReport>,
 }
 
-impl Remote {
-    pub(super) async fn new(cluster: &Arc<Cluster>, config: GatewayConfig) -> Self {
+impl TestServer {
+    pub(super) async fn new(cluster: &Arc<MockCluster>, config: GatewayConfig) -> Self {
         let config = GatewayConfig { http: SocketAddr::from(([127, 0, 0, 1], 0)), ..config };
         let gateway = Gateway::bind(config, cluster.clone(), Arc::new(|| "metrics\n".into())).await.expect("binds");
         let address = gateway.local_addr();
         let (stop, stopped) = oneshot::channel();
-        let mut served = JoinSet::new();
-        served.spawn(gateway.serve(async move {
+        let mut task = JoinSet::new();
+        task.spawn(gateway.serve(async move {
             let _dropped = stopped.await.is_err();
         }));
-        Self { address, stop: Some(stop), served }
+        Self { address, stop: Some(stop), task }
     }
 
-    /// A connection that has sent a chat request.
-    pub(super) async fn ask(&self, extra: Value) -> TcpStream {
-        self.ask_on("/v1/chat/completions", &chat_body(extra)).await
+    /// Sends a chat request on a new connection.
+    pub(super) async fn send_chat(&self, extra: Value) -> TcpStream {
+        self.send_post("/v1/chat/completions", &chat_body(extra)).await
     }
 
-    pub(super) async fn ask_on(&self, path: &str, body: &str) -> TcpStream {
+    pub(super) async fn send_post(&self, path: &str, body: &str) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.expect("connects");
         let head = format!(
             "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
@@ -181,8 +181,8 @@ impl Remote {
         }
     }
 
-    pub(super) async fn stopped(&mut self) -> DrainReport {
-        self.served.join_next().await.expect("one task").expect("no panic")
+    pub(super) async fn join(&mut self) -> DrainReport {
+        self.task.join_next().await.expect("one task").expect("no panic")
     }
 }
 
@@ -194,12 +194,12 @@ pub(super) async fn read_to_end(mut stream: TcpStream) -> String {
 
 /// Reads until `needle` was seen.
 pub(super) async fn read_until(stream: &mut TcpStream, needle: &str) -> String {
-    let mut seen = Vec::new();
+    let mut received = Vec::new();
     let mut chunk = [0; 4096];
-    while !String::from_utf8_lossy(&seen).contains(needle) {
+    while !String::from_utf8_lossy(&received).contains(needle) {
         let count = stream.read(&mut chunk).await.expect("reads");
-        assert!(count > 0, "closed before {needle:?}: {}", String::from_utf8_lossy(&seen));
-        seen.extend_from_slice(&chunk[..count]);
+        assert!(count > 0, "closed before {needle:?}: {}", String::from_utf8_lossy(&received));
+        received.extend_from_slice(&chunk[..count]);
     }
-    String::from_utf8_lossy(&seen).into_owned()
+    String::from_utf8_lossy(&received).into_owned()
 }

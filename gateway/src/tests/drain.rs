@@ -1,76 +1,76 @@
-//! Going away in order: LIF-02.
+//! Tests for graceful shutdown.
 
 use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
-use super::client::Remote;
+use super::client::TestServer;
 use super::client::read_to_end;
 use super::client::read_until;
 use crate::DrainReport;
 use crate::GatewayConfig;
 use crate::fixtures::IM_END;
-use crate::fixtures::byte;
-use crate::fixtures::cluster::Accept;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Frames;
-use crate::fixtures::cluster::Plan;
+use crate::fixtures::byte_token;
+use crate::fixtures::cluster::AcceptBehavior;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockFrames;
+use crate::fixtures::cluster::MockResponse;
 use crate::fixtures::frame;
 
 #[tokio::test]
-async fn lif_02_requests_that_are_here_finish_and_new_ones_are_sent_away() {
-    let feeders = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let keep = feeders.clone();
-    let cluster = Cluster::new(move |_| {
-        let (feed, fed) = mpsc::unbounded_channel();
-        keep.lock().expect("not poisoned").push(feed);
-        Plan { accept: Accept::Now, frames: Frames::Fed(fed) }
+async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
+    let senders = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+    let shared_senders = senders.clone();
+    let cluster = MockCluster::new(move |_| {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        shared_senders.lock().expect("not poisoned").push(sender);
+        MockResponse { accept: AcceptBehavior::Immediately, frames: MockFrames::Channel(receiver) }
     });
-    let mut remote = Remote::new(&cluster, GatewayConfig::default()).await;
+    let mut server = TestServer::new(&cluster, GatewayConfig::default()).await;
     let mut streams = Vec::new();
     for _ in 0..10 {
-        streams.push(remote.ask(json!({"stream": true})).await);
+        streams.push(server.send_chat(json!({"stream": true})).await);
     }
-    cluster.running(10).await;
+    cluster.wait_for_running(10).await;
     for stream in &mut streams {
         read_until(stream, "HTTP/1.1 200").await;
     }
-    remote.stop();
-    // Draining begins a moment after the signal: health tells when.
-    while !remote.get("/health").await.starts_with("HTTP/1.1 503") {}
-    let late = read_to_end(remote.ask(json!({})).await).await;
+    server.stop();
+    // Draining starts asynchronously, so poll the health check.
+    while !server.get("/health").await.starts_with("HTTP/1.1 503") {}
+    let late = read_to_end(server.send_chat(json!({})).await).await;
     assert!(late.starts_with("HTTP/1.1 503") && late.contains("shutting_down"), "{late}");
-    for feed in feeders.lock().expect("not poisoned").drain(..) {
-        feed.send(frame(0, &[byte(b'a'), IM_END], Some(FinishReason::Stop))).expect("still read");
+    for sender in senders.lock().expect("not poisoned").drain(..) {
+        sender.send(frame(0, &[byte_token(b'a'), IM_END], Some(FinishReason::Stop))).expect("the stream is open");
     }
     for stream in streams {
         assert!(read_to_end(stream).await.contains("data: [DONE]"));
     }
-    assert_eq!(remote.stopped().await, DrainReport { cut_off: 0 });
+    assert_eq!(server.join().await, DrainReport { aborted: 0 });
 }
 
 #[tokio::test]
-async fn a_drain_that_takes_too_long_is_cut_off() {
-    let cluster = Cluster::new(|_| Plan::hang(Vec::new()));
-    let mut remote = Remote::new(&cluster, GatewayConfig { drain_ms_max: 50, ..Default::default() }).await;
-    let stream = remote.ask(json!({"stream": true})).await;
-    cluster.running(1).await;
-    remote.stop();
-    assert_eq!(remote.stopped().await, DrainReport { cut_off: 1 });
-    cluster.running(0).await;
+async fn drain_timeout_aborts_remaining_requests() {
+    let cluster = MockCluster::new(|_| MockResponse::hang(Vec::new()));
+    let mut server = TestServer::new(&cluster, GatewayConfig { drain_timeout_ms: 50, ..Default::default() }).await;
+    let stream = server.send_chat(json!({"stream": true})).await;
+    cluster.wait_for_running(1).await;
+    server.stop();
+    assert_eq!(server.join().await, DrainReport { aborted: 1 });
+    cluster.wait_for_running(0).await;
     drop(stream);
 }
 
 #[tokio::test]
-async fn lif_08_health_answers_beside_many_slow_streams() {
-    let cluster = Cluster::new(|_| Plan::hang(vec![frame(0, &[byte(b'a')], None)]));
-    let remote = Remote::new(&cluster, GatewayConfig::default()).await;
+async fn health_check_responds_during_many_slow_streams() {
+    let cluster = MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
+    let server = TestServer::new(&cluster, GatewayConfig::default()).await;
     let mut streams = Vec::new();
     for _ in 0..200 {
-        streams.push(remote.ask(json!({"stream": true})).await);
+        streams.push(server.send_chat(json!({"stream": true})).await);
     }
-    cluster.running(200).await;
-    assert!(remote.get("/health").await.starts_with("HTTP/1.1 200"));
+    cluster.wait_for_running(200).await;
+    assert!(server.get("/health").await.starts_with("HTTP/1.1 200"));
     drop(streams);
-    cluster.running(0).await;
+    cluster.wait_for_running(0).await;
 }

@@ -1,17 +1,17 @@
-//! Forty wrong requests: each 4xx, in the envelope, with the field's name; and the gateway serves on.
+//! Tests that malformed requests get a 4xx error envelope that names the field.
 
 use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::Local;
+use super::client::TestGateway;
 use super::client::chat_body;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Plan;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockResponse;
 
 #[tokio::test]
-async fn every_malformed_request_is_refused_by_the_fields_name() {
-    let cluster = Cluster::new(|_| Plan::text("x", FinishReason::Stop));
-    let local = Local::new(&cluster);
+async fn malformed_requests_are_rejected_with_the_field_name() {
+    let cluster = MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop));
+    let gateway = TestGateway::new(&cluster);
     let deep = format!(r#"{{"model":"m","messages":{}{}}}"#, "[".repeat(1000), "]".repeat(1000));
     let raw: [(&[u8], u16, Option<&str>); 9] = [
         (b"", 400, None),
@@ -25,9 +25,9 @@ async fn every_malformed_request_is_refused_by_the_fields_name() {
         (br#"{"messages":[{"role":"user","content":"x"}]}"#, 400, Some("model")),
     ];
     for (body, status, param) in raw {
-        let reply = local.post("/v1/chat/completions", body.to_vec()).await;
-        let shown = String::from_utf8_lossy(&body[..body.len().min(80)]).into_owned();
-        assert_eq!((reply.status.as_u16(), reply.error_param().as_deref()), (status, param), "{shown}");
+        let response = gateway.post("/v1/chat/completions", body.to_vec()).await;
+        let excerpt = String::from_utf8_lossy(&body[..body.len().min(80)]).into_owned();
+        assert_eq!((response.status.as_u16(), response.error_param().as_deref()), (status, param), "{excerpt}");
     }
     let fields = [
         (json!({"model": 5}), 400, "model"),
@@ -76,19 +76,19 @@ async fn every_malformed_request_is_refused_by_the_fields_name() {
     ];
     assert!(raw.len() + fields.len() >= 40);
     for (extra, status, param) in fields {
-        let reply = local.post("/v1/chat/completions", chat_body(extra.clone())).await;
+        let response = gateway.post("/v1/chat/completions", chat_body(extra.clone())).await;
         assert_eq!(
-            (reply.status.as_u16(), reply.error_param().as_deref()),
+            (response.status.as_u16(), response.error_param().as_deref()),
             (status, Some(param)),
             "{}",
             extra.to_string().chars().take(120).collect::<String>()
         );
     }
     for name in ["%ff", "%00", "%20"] {
-        let reply = local.get(&format!("/v1/models/{name}")).await;
-        assert_eq!((reply.status.as_u16(), reply.error_param().as_deref()), (400, Some("model")), "{name}");
+        let response = gateway.get(&format!("/v1/models/{name}")).await;
+        assert_eq!((response.status.as_u16(), response.error_param().as_deref()), (400, Some("model")), "{name}");
     }
-    assert!(cluster.calls().is_empty(), "no worker was asked");
-    assert_eq!(local.chat(json!({"best_of": 1})).await.status, 200);
-    assert_eq!(local.chat(json!({})).await.status, 200);
+    assert!(cluster.calls().is_empty(), "no request reached a worker");
+    assert_eq!(gateway.chat(json!({"best_of": 1})).await.status, 200);
+    assert_eq!(gateway.chat(json!({})).await.status, 200);
 }

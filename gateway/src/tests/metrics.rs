@@ -1,4 +1,4 @@
-//! What is counted: MET faults.
+//! Tests for gateway metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use starling_metrics::Metric;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
-use super::client::Local;
+use super::client::TestGateway;
 use crate::fixtures::IM_END;
-use crate::fixtures::byte;
-use crate::fixtures::cluster::Accept;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Frames;
-use crate::fixtures::cluster::Plan;
+use crate::fixtures::byte_token;
+use crate::fixtures::cluster::AcceptBehavior;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockFrames;
+use crate::fixtures::cluster::MockResponse;
 use crate::fixtures::frame;
 
-/// Keeps counters and gauges by their whole key.
+/// Stores counters and gauges by name and labels.
 #[derive(Default)]
-struct Meter(Mutex<BTreeMap<String, Arc<Mutex<f64>>>>);
+struct TestRecorder(Mutex<BTreeMap<String, Arc<Mutex<f64>>>>);
 
-struct Cell(Arc<Mutex<f64>>);
+struct MetricCell(Arc<Mutex<f64>>);
 
-impl CounterFn for Cell {
+impl CounterFn for MetricCell {
     fn increment(&self, value: u64) {
         *self.0.lock().expect("not poisoned") += value as f64;
     }
@@ -44,7 +44,7 @@ impl CounterFn for Cell {
     }
 }
 
-impl GaugeFn for Cell {
+impl GaugeFn for MetricCell {
     fn increment(&self, value: f64) {
         *self.0.lock().expect("not poisoned") += value;
     }
@@ -56,11 +56,11 @@ impl GaugeFn for Cell {
     }
 }
 
-impl Meter {
-    fn cell(&self, key: &Key) -> Arc<Cell> {
+impl TestRecorder {
+    fn cell(&self, key: &Key) -> Arc<MetricCell> {
         let name =
             key.labels().fold(key.name().to_owned(), |name, label| format!("{name} {}={}", label.key(), label.value()));
-        Arc::new(Cell(self.0.lock().expect("not poisoned").entry(name).or_default().clone()))
+        Arc::new(MetricCell(self.0.lock().expect("not poisoned").entry(name).or_default().clone()))
     }
 
     fn value(&self, name: &str) -> f64 {
@@ -68,12 +68,12 @@ impl Meter {
         *cells.get(name).unwrap_or_else(|| panic!("no {name}")).lock().expect("not poisoned")
     }
 
-    fn series(&self) -> usize {
+    fn series_count(&self) -> usize {
         self.0.lock().expect("not poisoned").len()
     }
 }
 
-impl Recorder for Meter {
+impl Recorder for TestRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -89,60 +89,60 @@ impl Recorder for Meter {
 }
 
 #[tokio::test]
-async fn met_01_clients_cannot_make_series() {
-    let meter = Meter::default();
-    let _guard = metrics::set_default_local_recorder(&meter);
-    let local = Local::new(&Cluster::new(|_| Plan::text("x", FinishReason::Stop)));
-    let before = meter.series();
-    for at in 0..200 {
-        local.chat(json!({"model": format!("name-{at}")})).await;
-        local.get(&format!("/path/{at}")).await;
+async fn client_input_creates_no_new_series() {
+    let recorder = TestRecorder::default();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let gateway = TestGateway::new(&MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop)));
+    let before = recorder.series_count();
+    for index in 0..200 {
+        gateway.chat(json!({"model": format!("name-{index}")})).await;
+        gateway.get(&format!("/path/{index}")).await;
     }
-    assert_eq!(meter.series(), before);
+    assert_eq!(recorder.series_count(), before);
     let name = Metric::GatewayRequests.name();
-    assert_eq!(meter.value(&format!("{name} route=chat_completions class=4xx")), 200.0);
-    assert_eq!(meter.value(&format!("{name} route=unknown class=4xx")), 200.0);
+    assert_eq!(recorder.value(&format!("{name} route=chat_completions class=4xx")), 200.0);
+    assert_eq!(recorder.value(&format!("{name} route=unknown class=4xx")), 200.0);
 }
 
 #[tokio::test]
-async fn met_03_a_stream_is_in_flight_until_its_end_and_a_leaver_is_counted() {
-    let meter = Meter::default();
-    let _guard = metrics::set_default_local_recorder(&meter);
-    let feeds = Arc::new(Mutex::new(Vec::new()));
-    let keep = feeds.clone();
-    let cluster = Cluster::new(move |_| {
-        let (feed, fed) = mpsc::unbounded_channel();
-        keep.lock().expect("not poisoned").push(feed);
-        Plan { accept: Accept::Now, frames: Frames::Fed(fed) }
+async fn gauges_track_streams_and_disconnects_are_counted() {
+    let recorder = TestRecorder::default();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let senders = Arc::new(Mutex::new(Vec::new()));
+    let shared_senders = senders.clone();
+    let cluster = MockCluster::new(move |_| {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        shared_senders.lock().expect("not poisoned").push(sender);
+        MockResponse { accept: AcceptBehavior::Immediately, frames: MockFrames::Channel(receiver) }
     });
-    let local = Local::new(&cluster);
-    let (in_flight, permits) = (Metric::GatewayInFlight.name(), Metric::GatewayPermits.name());
-    let gauges = || (meter.value(in_flight), meter.value(permits));
+    let gateway = TestGateway::new(&cluster);
+    let (in_flight, permits) = (Metric::GatewayRequestsInFlight.name(), Metric::GatewayPermitsInUse.name());
+    let gauges = || (recorder.value(in_flight), recorder.value(permits));
     let script = async {
-        cluster.running(1).await;
-        let feed = feeds.lock().expect("not poisoned").remove(0);
+        cluster.wait_for_running(1).await;
+        let sender = senders.lock().expect("not poisoned").remove(0);
         for _ in 0..5 {
-            feed.send(frame(0, &[byte(b'a')], None)).expect("still read");
+            sender.send(frame(0, &[byte_token(b'a')], None)).expect("the stream is open");
             tokio::task::yield_now().await;
             assert_eq!(gauges(), (1.0, 1.0));
         }
-        feed.send(frame(0, &[IM_END], Some(FinishReason::Stop))).expect("still read");
+        sender.send(frame(0, &[IM_END], Some(FinishReason::Stop))).expect("the stream is open");
     };
-    let (reply, ()) = tokio::join!(local.chat(json!({"stream": true})), script);
-    assert_eq!(reply.streamed(1)[0].0, "aaaaa");
+    let (response, ()) = tokio::join!(gateway.chat(json!({"stream": true})), script);
+    assert_eq!(response.streamed_choices(1)[0].0, "aaaaa");
     assert_eq!(gauges(), (0.0, 0.0));
-    // A handler dropped in the middle.
-    let left = async {
+    // Drop the handler mid-request.
+    let disconnect = async {
         tokio::select! {
-            _ = local.chat(json!({})) => unreachable!("nobody feeds it"),
-            () = cluster.running(1) => {}
+            _ = gateway.chat(json!({})) => unreachable!("no frames are sent"),
+            () = cluster.wait_for_running(1) => {}
         }
     };
-    left.await;
-    cluster.running(0).await;
+    disconnect.await;
+    cluster.wait_for_running(0).await;
     assert_eq!(gauges(), (0.0, 0.0));
-    assert_eq!(meter.value(Metric::GatewayCancelled.name()), 1.0);
+    assert_eq!(recorder.value(Metric::GatewayCancelled.name()), 1.0);
     let name = Metric::GatewayRequests.name();
-    assert_eq!(meter.value(&format!("{name} route=chat_completions class=cancelled")), 1.0);
-    assert_eq!(meter.value(&format!("{name} route=chat_completions class=2xx")), 1.0);
+    assert_eq!(recorder.value(&format!("{name} route=chat_completions class=cancelled")), 1.0);
+    assert_eq!(recorder.value(&format!("{name} route=chat_completions class=2xx")), 1.0);
 }

@@ -1,4 +1,4 @@
-//! The gateway as a client meets it, with a scripted cluster behind it.
+//! HTTP-level tests against a mock backend.
 
 mod api;
 mod batches;

@@ -5,24 +5,24 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::sampling::FinishReason;
 
-use super::client::Local;
-use crate::fixtures::cluster::Accept;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Frames;
-use crate::fixtures::cluster::Plan;
+use super::client::TestGateway;
+use crate::fixtures::cluster::AcceptBehavior;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockFrames;
+use crate::fixtures::cluster::MockResponse;
 use crate::fixtures::cluster::card;
 
-const SHORT: u32 = 100;
-const LONG: u32 = 1_000;
+const SHORT_CONTEXT: u32 = 100;
+const LONG_CONTEXT: u32 = 1_000;
 
 /// Serves a short-context and a long-context version; the latter fails with `error`, if given.
-fn gateway(error: Option<GenerateError>) -> Local {
-    let long = ModelVersion::of(&card("m", LONG));
-    Local::new(&Cluster::serving(vec![card("m", SHORT), card("m", LONG)], move |call| match &error {
+fn gateway(error: Option<GenerateError>) -> TestGateway {
+    let long = ModelVersion::from_card(&card("m", LONG_CONTEXT));
+    TestGateway::new(&MockCluster::with_models(vec![card("m", SHORT_CONTEXT), card("m", LONG_CONTEXT)], move |call| match &error {
         Some(error) if call.spec.version == Some(long) => {
-            Plan { accept: Accept::Refuse(error.clone()), frames: Frames::List(Vec::new()) }
+            MockResponse { accept: AcceptBehavior::Reject(error.clone()), frames: MockFrames::List(Vec::new()) }
         }
-        _ => Plan::text("ok", FinishReason::Stop),
+        _ => MockResponse::text("ok", FinishReason::Stop),
     }))
 }
 
@@ -30,7 +30,7 @@ fn gateway(error: Option<GenerateError>) -> Local {
 async fn model_is_listed_once_with_its_longest_context() {
     let gateway = gateway(None);
     let model = gateway.get("/v1/models/m").await.json();
-    assert_eq!(model["max_model_len"], LONG);
+    assert_eq!(model["max_model_len"], LONG_CONTEXT);
     assert_eq!(gateway.get("/v1/models").await.json()["data"], json!([model]));
 }
 
@@ -39,9 +39,9 @@ async fn context_overflow_is_reported_only_if_no_version_fits() {
     let gateway = gateway(None);
     for index in 0..20 {
         assert_eq!(gateway.completions(json!({"prompt": index.to_string(), "max_tokens": 500})).await.status, 200);
-        let reply = gateway.completions(json!({"prompt": index.to_string(), "max_tokens": 5_000})).await;
-        assert_eq!(reply.status, 400);
-        assert!(reply.text().contains(&LONG.to_string()), "{}", reply.text());
+        let response = gateway.completions(json!({"prompt": index.to_string(), "max_tokens": 5_000})).await;
+        assert_eq!(response.status, 400);
+        assert!(response.text().contains(&LONG_CONTEXT.to_string()), "{}", response.text());
     }
 }
 

@@ -21,8 +21,8 @@ use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::client::Local;
-use super::client::Remote;
+use super::client::TestGateway;
+use super::client::TestServer;
 use super::client::chat_body;
 use super::client::read_to_end;
 use super::client::read_until;
@@ -31,26 +31,26 @@ use crate::Caller;
 use crate::GatewayConfig;
 use crate::Limits;
 use crate::RequestLimits;
-use crate::fixtures::byte;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Plan;
+use crate::fixtures::byte_token;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockResponse;
 use crate::fixtures::cluster::card;
 use crate::fixtures::frame;
 
-const SHORT: Duration = Duration::from_millis(100);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 const NOISY: &str = "noisy-tenant";
 const QUIET: &str = "quiet-tenant";
 
 /// Generates `max_tokens` tokens; with seed 1 it then hangs instead of finishing.
-fn cluster() -> Arc<Cluster> {
-    Cluster::serving(vec![card("m", 1 << 20)], |call| {
-        let tokens = vec![byte(b'a'); call.spec.stop.tokens_max as usize];
+fn cluster() -> Arc<MockCluster> {
+    MockCluster::with_models(vec![card("m", 1 << 20)], |call| {
+        let tokens = vec![byte_token(b'a'); call.spec.stop.max_tokens as usize];
         let mut frames: Vec<_> = tokens.chunks(100).map(|ids| frame(0, ids, None)).collect();
         if call.spec.sampling.seed == 1 {
-            return Plan::hang(frames);
+            return MockResponse::hang(frames);
         }
         frames.push(frame(0, &[], Some(FinishReason::Length)));
-        Plan::frames(frames)
+        MockResponse::frames(frames)
     })
 }
 
@@ -66,11 +66,11 @@ fn request(tenant: &str, body: impl Into<Body>) -> Request<Body> {
     request.header("authorization", format!("Bearer {tenant}")).body(body.into()).unwrap()
 }
 
-fn padded(bytes: usize) -> String {
+fn padded_body(bytes: usize) -> String {
     chat_body(json!({"max_tokens": 1, "user": "u".repeat(bytes)}))
 }
 
-fn unfinished(bytes: usize) -> Body {
+fn unfinished_body(bytes: usize) -> Body {
     Body::from_stream(stream::iter([std::io::Result::Ok(Bytes::from(vec![b' '; bytes]))]).chain(stream::pending()))
 }
 
@@ -84,17 +84,17 @@ async fn eventually<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future).await.expect("the state is reached")
 }
 
-async fn until_a_permit_is_free(remote: &Remote) {
+async fn wait_for_free_permit(server: &TestServer) {
     eventually(async {
-        while !read_to_end(remote.ask(json!({"max_tokens": 1})).await).await.starts_with("HTTP/1.1 200") {
-            tokio::time::sleep(SHORT / 10).await;
+        while !read_to_end(server.send_chat(json!({"max_tokens": 1})).await).await.starts_with("HTTP/1.1 200") {
+            tokio::time::sleep(SHORT_TIMEOUT / 10).await;
         }
     })
     .await;
 }
 
-async fn connect_http2(remote: &Remote, tasks: &mut JoinSet<hyper::Result<()>>) -> http2::SendRequest<Body> {
-    let io = TokioIo::new(TcpStream::connect(remote.address).await.unwrap());
+async fn connect_http2(server: &TestServer, tasks: &mut JoinSet<hyper::Result<()>>) -> http2::SendRequest<Body> {
+    let io = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
     let mut builder = http2::Builder::new(TokioExecutor::new());
     let (sender, connection) = builder.initial_stream_window_size(4096).handshake(io).await.unwrap();
     tasks.spawn(connection);
@@ -104,14 +104,14 @@ async fn connect_http2(remote: &Remote, tasks: &mut JoinSet<hyper::Result<()>>) 
 #[tokio::test]
 async fn tenant_share_of_permits_applies_only_with_several_tenants() {
     for (tenants, admitted, status) in [(&[NOISY][..], 8, 503), (&[NOISY, QUIET], 4, 429)] {
-        let local = Local::with(&cluster(), config(tenants, Limits { requests_max: 8, ..Limits::default() }));
-        let mut held: Vec<_> = (0..admitted).map(|_| Box::pin(local.send(request(NOISY, unfinished(1))))).collect();
-        assert!(held.iter_mut().all(|reply| reply.now_or_never().is_none()));
-        let refused = local.send(request(NOISY, padded(0))).await;
-        assert_eq!(refused.status, status);
-        assert!(refused.headers.contains_key("retry-after") && refused.text().contains("--max-concurrent-requests"));
+        let gateway = TestGateway::with_config(&cluster(), config(tenants, Limits { max_requests: 8, ..Limits::default() }));
+        let mut held: Vec<_> = (0..admitted).map(|_| Box::pin(gateway.send(request(NOISY, unfinished_body(1))))).collect();
+        assert!(held.iter_mut().all(|response| response.now_or_never().is_none()));
+        let rejected = gateway.send(request(NOISY, padded_body(0))).await;
+        assert_eq!(rejected.status, status);
+        assert!(rejected.headers.contains_key("retry-after") && rejected.text().contains("--max-concurrent-requests"));
         if tenants.contains(&QUIET) {
-            assert_eq!(local.send(request(QUIET, padded(0))).await.status, 200);
+            assert_eq!(gateway.send(request(QUIET, padded_body(0))).await.status, 200);
         }
     }
 }
@@ -119,49 +119,49 @@ async fn tenant_share_of_permits_applies_only_with_several_tenants() {
 #[tokio::test]
 async fn unfinished_bodies_exhaust_only_their_tenants_memory() {
     let limits = Limits { request_memory: 1 << 20, ..Limits::default() };
-    let local = Local::with(&cluster(), config(&[NOISY, QUIET], limits));
-    let mut held = Box::pin(local.send(request(NOISY, unfinished(512 << 10))));
+    let gateway = TestGateway::with_config(&cluster(), config(&[NOISY, QUIET], limits));
+    let mut held = Box::pin(gateway.send(request(NOISY, unfinished_body(512 << 10))));
     assert!(held.as_mut().now_or_never().is_none());
-    assert_eq!(local.send(request(NOISY, padded(100_000))).await.status, 429);
-    assert_eq!(local.send(request(NOISY, padded(0))).await.status, 200, "small requests are not counted");
-    assert_eq!(local.send(request(QUIET, padded(100_000))).await.status, 200);
+    assert_eq!(gateway.send(request(NOISY, padded_body(100_000))).await.status, 429);
+    assert_eq!(gateway.send(request(NOISY, padded_body(0))).await.status, 200, "small requests are not counted");
+    assert_eq!(gateway.send(request(QUIET, padded_body(100_000))).await.status, 200);
     drop(held);
-    assert_eq!(local.app.admission.memory_free(), 1 << 20);
+    assert_eq!(gateway.app.admission.available_memory(), 1 << 20);
 }
 
 #[tokio::test]
 async fn buffered_responses_count_against_the_memory_budget() {
     let cluster = cluster();
-    let local = Local::with(&cluster, config(&[], Limits { request_memory: 1 << 20, ..Limits::default() }));
+    let gateway = TestGateway::with_config(&cluster, config(&[], Limits { request_memory: 1 << 20, ..Limits::default() }));
     let mut logprobs = json!({"prompt": ["a", "b"], "max_tokens": 5_000, "logprobs": 1});
     let echo = json!({"prompt": "a ".repeat(20_000), "max_tokens": 1, "n": 16, "echo": true});
     for body in [logprobs.clone(), echo] {
-        let reply = local.completions(body).await;
-        assert!(reply.status == 413 && reply.text().contains("--request-memory"), "{}", reply.status);
-        cluster.running(0).await;
+        let response = gateway.completions(body).await;
+        assert!(response.status == 413 && response.text().contains("--request-memory"), "{}", response.status);
+        cluster.wait_for_running(0).await;
     }
     logprobs["stream"] = true.into();
-    assert!(local.completions(logprobs).await.text().ends_with("[DONE]\n\n"));
-    assert_eq!(local.app.admission.memory_free(), 1 << 20);
+    assert!(gateway.completions(logprobs).await.text().ends_with("[DONE]\n\n"));
+    assert_eq!(gateway.app.admission.available_memory(), 1 << 20);
 }
 
 #[tokio::test]
 async fn json_values_are_limited_in_every_field_except_prompt_token_ids() {
-    let request = RequestLimits { json_values_max: 100, ..RequestLimits::default() };
-    let local = Local::with(&cluster(), config(&[], Limits { request, ..Limits::default() }));
+    let request = RequestLimits { max_json_values: 100, ..RequestLimits::default() };
+    let gateway = TestGateway::with_config(&cluster(), config(&[], Limits { request, ..Limits::default() }));
     for field in ["tools", "messages", "chat_template_kwargs", "metadata", "guided_json", "prompt", "unknown"] {
-        let reply = local.chat(json!({field: vec![json!({"a": 1}); 100]})).await;
-        assert_eq!(reply.json()["error"]["code"], "too_many_values");
-        assert_eq!(reply.error_param().as_deref(), Some(field));
+        let response = gateway.chat(json!({field: vec![json!({"a": 1}); 100]})).await;
+        assert_eq!(response.json()["error"]["code"], "too_many_values");
+        assert_eq!(response.error_param().as_deref(), Some(field));
     }
     let call = json!({"function": {"name": "f", "arguments": json!({"a": vec![0; 60]}).to_string()}});
-    let reply = local.chat(json!({"messages": [{"role": "assistant", "tool_calls": [call, call]}]})).await;
-    assert_eq!(reply.error_param().as_deref(), Some("messages[0].tool_calls[1].function.arguments"));
-    let reply = local.chat(json!({"guided_json": json!({"enum": vec![0; 40_000]}).to_string()})).await;
-    assert!(reply.text().contains("JSON values"));
+    let response = gateway.chat(json!({"messages": [{"role": "assistant", "tool_calls": [call, call]}]})).await;
+    assert_eq!(response.error_param().as_deref(), Some("messages[0].tool_calls[1].function.arguments"));
+    let response = gateway.chat(json!({"guided_json": json!({"enum": vec![0; 40_000]}).to_string()})).await;
+    assert!(response.text().contains("JSON values"));
     for prompt in [json!(vec![7; 1_000]), json!(vec![vec![7; 500]; 2])] {
-        let reply = local.completions(json!({"prompt": prompt, "max_tokens": 1})).await;
-        assert_eq!(reply.json()["usage"]["prompt_tokens"], 1_000);
+        let response = gateway.completions(json!({"prompt": prompt, "max_tokens": 1})).await;
+        assert_eq!(response.json()["usage"]["prompt_tokens"], 1_000);
     }
 }
 
@@ -172,19 +172,19 @@ async fn runaway_templates_stop_at_the_fuel_or_output_limit() {
     for (template, limit) in
         [(looping, "fuel limit"), (doubling, "fuel limit"), ("{{ 'a' * 1200000 }}", "output limit")]
     {
-        let cluster = Cluster::templated(template, |_| Plan::text("x", FinishReason::Stop));
-        let limits = Limits { template_fuel: 100_000, body_size_max: 1024, ..Limits::default() };
-        let reply = Local::with(&cluster, config(&[], limits)).chat(json!({})).await;
-        assert!(reply.status == 400 && reply.text().contains(limit), "{}", reply.text());
+        let cluster = MockCluster::with_template(template, |_| MockResponse::text("x", FinishReason::Stop));
+        let limits = Limits { template_fuel: 100_000, max_body_size: 1024, ..Limits::default() };
+        let response = TestGateway::with_config(&cluster, config(&[], limits)).chat(json!({})).await;
+        assert!(response.status == 400 && response.text().contains(limit), "{}", response.text());
     }
 }
 
 #[tokio::test]
-async fn early_refusal_leaves_the_connection_usable() {
-    let remote = Remote::new(&cluster(), config(&[QUIET], Limits { body_size_max: 30_000, ..Limits::default() })).await;
-    let mut socket = TcpStream::connect(remote.address).await.unwrap();
+async fn early_rejection_leaves_the_connection_usable() {
+    let server = TestServer::new(&cluster(), config(&[QUIET], Limits { max_body_size: 30_000, ..Limits::default() })).await;
+    let mut socket = TcpStream::connect(server.address).await.unwrap();
     for (tenant, bytes, status) in [("unknown", 60_000, "401"), (QUIET, 60_000, "413"), (QUIET, 0, "200")] {
-        let body = padded(bytes);
+        let body = padded_body(bytes);
         write_request(&mut socket, tenant, body.len(), &body).await;
         let response = read_until(&mut socket, "}}").await;
         assert!(response[9..].starts_with(status) && !response.contains("connection: close"), "{response}");
@@ -193,9 +193,9 @@ async fn early_refusal_leaves_the_connection_usable() {
 
 #[tokio::test]
 async fn rejecting_a_stalled_body_sends_connection_close() {
-    let remote = Remote::new(&cluster(), config(&[QUIET], Limits { body_timeout: SHORT, ..Limits::default() })).await;
+    let server = TestServer::new(&cluster(), config(&[QUIET], Limits { body_timeout: SHORT_TIMEOUT, ..Limits::default() })).await;
     for (tenant, status) in [("unknown", "401"), (QUIET, "408")] {
-        let mut socket = TcpStream::connect(remote.address).await.unwrap();
+        let mut socket = TcpStream::connect(server.address).await.unwrap();
         write_request(&mut socket, tenant, 100, "{").await;
         let response = eventually(read_to_end(socket)).await;
         assert!(response[9..].starts_with(status) && response.contains("connection: close"), "{response}");
@@ -204,55 +204,55 @@ async fn rejecting_a_stalled_body_sends_connection_close() {
 
 #[tokio::test]
 async fn unauthenticated_connections_are_evicted_before_authenticated_ones() {
-    let remote = Remote::new(&cluster(), config(&[QUIET], Limits { connections_max: 4, ..Limits::default() })).await;
-    let mut kept = TcpStream::connect(remote.address).await.unwrap();
-    let body = padded(0);
+    let server = TestServer::new(&cluster(), config(&[QUIET], Limits { max_connections: 4, ..Limits::default() })).await;
+    let mut kept = TcpStream::connect(server.address).await.unwrap();
+    let body = padded_body(0);
     for sent in ["", "POST /v1", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "GET /live HTTP/1.1\r\nhost: x\r\n\r\n"] {
         write_request(&mut kept, QUIET, body.len(), &body).await;
         assert!(read_until(&mut kept, "}}}").await.starts_with("HTTP/1.1 200"));
         let mut flood = Vec::new();
         for _ in 0..40 {
-            let mut socket = TcpStream::connect(remote.address).await.unwrap();
+            let mut socket = TcpStream::connect(server.address).await.unwrap();
             socket.write_all(sent.as_bytes()).await.unwrap();
             flood.push(socket);
         }
-        assert!(eventually(remote.get("/live")).await.starts_with("HTTP/1.1 200"));
+        assert!(eventually(server.get("/live")).await.starts_with("HTTP/1.1 200"));
         let _closed_or_reset = eventually(flood[0].read_to_end(&mut Vec::new())).await;
     }
 }
 
 #[tokio::test]
 async fn idle_http2_connection_is_closed_after_its_last_request() {
-    let limits = Limits { connection_idle_timeout: SHORT, ..Limits::default() };
-    let remote = Remote::new(&cluster(), config(&[], limits)).await;
+    let limits = Limits { connection_idle_timeout: SHORT_TIMEOUT, ..Limits::default() };
+    let server = TestServer::new(&cluster(), config(&[], limits)).await;
     let mut tasks = JoinSet::new();
-    let mut sender = connect_http2(&remote, &mut tasks).await;
-    sender.send_request(request(QUIET, padded(0))).await.unwrap().collect().await.unwrap();
+    let mut sender = connect_http2(&server, &mut tasks).await;
+    sender.send_request(request(QUIET, padded_body(0))).await.unwrap().collect().await.unwrap();
     eventually(tasks.join_next()).await;
 }
 
 #[tokio::test]
 async fn write_timeout_releases_the_permit_of_an_unread_http1_stream() {
     let cluster = cluster();
-    let limits = Limits { requests_max: 1, write_timeout: SHORT, ..Limits::default() };
-    let remote = Remote::new(&cluster, config(&[], limits)).await;
+    let limits = Limits { max_requests: 1, write_timeout: SHORT_TIMEOUT, ..Limits::default() };
+    let server = TestServer::new(&cluster, config(&[], limits)).await;
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
-    let mut socket = socket.connect(remote.address).await.unwrap();
+    let mut socket = socket.connect(server.address).await.unwrap();
     let body = chat_body(json!({"stream": true, "logprobs": true, "max_tokens": 100_000, "seed": 1}));
     write_request(&mut socket, NOISY, body.len(), &body).await;
     read_until(&mut socket, "200 OK").await;
-    until_a_permit_is_free(&remote).await;
-    cluster.running(0).await;
+    wait_for_free_permit(&server).await;
+    cluster.wait_for_running(0).await;
 }
 
 #[tokio::test]
 async fn write_timeout_resets_only_the_stalled_http2_stream() {
     let cluster = cluster();
-    let limits = Limits { requests_max: 2, write_timeout: SHORT, ..Limits::default() };
-    let remote = Remote::new(&cluster, config(&[], limits)).await;
+    let limits = Limits { max_requests: 2, write_timeout: SHORT_TIMEOUT, ..Limits::default() };
+    let server = TestServer::new(&cluster, config(&[], limits)).await;
     let mut tasks = JoinSet::new();
-    let mut sender = connect_http2(&remote, &mut tasks).await;
+    let mut sender = connect_http2(&server, &mut tasks).await;
     // This stream has nothing to write, so it must outlive the write timeout.
     let silent = chat_body(json!({"stream": true, "max_tokens": 1, "seed": 1}));
     let _silent = sender.send_request(request(QUIET, silent)).await.unwrap();
@@ -260,8 +260,8 @@ async fn write_timeout_resets_only_the_stalled_http2_stream() {
         let body = chat_body(json!({"stream": stream, "logprobs": true, "max_tokens": 5_000}));
         let stalled = sender.send_request(request(NOISY, body)).await.unwrap();
         assert_eq!(stalled.status(), 200);
-        until_a_permit_is_free(&remote).await;
+        wait_for_free_permit(&server).await;
         assert!(eventually(stalled.collect()).await.is_err());
     }
-    cluster.running(1).await;
+    cluster.wait_for_running(1).await;
 }

@@ -1,42 +1,42 @@
-//! The page and who may read its data.
+//! Tests for the dashboard and its access control.
 
 use axum::body::Body;
 use hyper::Request;
 
-use super::client::Local;
+use super::client::TestGateway;
 use crate::ApiKey;
 use crate::Caller;
 use crate::GatewayConfig;
 use crate::Scope;
-use crate::fixtures::cluster::Cluster;
-use crate::fixtures::cluster::Plan;
+use crate::fixtures::cluster::MockCluster;
+use crate::fixtures::cluster::MockResponse;
 
 #[tokio::test]
-async fn the_page_is_whole_and_may_load_nothing_from_elsewhere() {
-    let local = Local::new(&Cluster::serving(vec![], |_| Plan::frames(vec![])));
-    for (path, kind, holds) in [
+async fn assets_are_served_with_a_content_security_policy() {
+    let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])));
+    for (path, content_type, expected) in [
         ("/ui", "text/html", "<script src=\"/ui/page.js\" defer>"),
         ("/ui/page.css", "text/css", "prefers-color-scheme"),
         ("/ui/page.js", "text/javascript", "/ui/data/"),
     ] {
-        let reply = local.get(path).await;
-        assert_eq!(reply.status, 200, "{path}");
-        assert!(reply.headers["content-type"].to_str().expect("text").starts_with(kind), "{path}");
-        assert!(reply.headers["content-security-policy"].to_str().expect("text").contains("default-src 'none'"));
-        assert!(reply.text().contains(holds), "{path}");
+        let response = gateway.get(path).await;
+        assert_eq!(response.status, 200, "{path}");
+        assert!(response.headers["content-type"].to_str().expect("text").starts_with(content_type), "{path}");
+        assert!(response.headers["content-security-policy"].to_str().expect("text").contains("default-src 'none'"));
+        assert!(response.text().contains(expected), "{path}");
     }
 }
 
 #[tokio::test]
-async fn data_that_do_not_exist_are_not_found() {
-    let local = Local::new(&Cluster::serving(vec![], |_| Plan::frames(vec![])));
-    assert_eq!(local.get("/ui/data/nodes").await.json(), serde_json::json!({"shown": "Nodes"}));
+async fn unknown_data_paths_return_404() {
+    let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])));
+    assert_eq!(gateway.get("/ui/data/nodes").await.json(), serde_json::json!({"shown": "Nodes"}));
     let id = "6f1c9a0e5b7d4f2a8c3e1d0b9a876543";
-    assert!(local.get(&format!("/ui/data/why/{id}")).await.text().contains(id));
+    assert!(gateway.get(&format!("/ui/data/why/{id}")).await.text().contains(id));
     for path in ["/ui/data/secrets", "/ui/data/why/not-an-id", "/ui/data/why/", "/ui/other"] {
-        let reply = local.get(path).await;
+        let response = gateway.get(path).await;
         assert_eq!(
-            (reply.status.as_u16(), reply.json()["error"]["code"].as_str()),
+            (response.status.as_u16(), response.json()["error"]["code"].as_str()),
             (404, Some("unknown_url")),
             "{path}"
         );
@@ -44,19 +44,19 @@ async fn data_that_do_not_exist_are_not_found() {
 }
 
 #[tokio::test]
-async fn with_keys_the_cluster_is_shown_to_keys_with_the_scope_alone() {
-    let seeing = Caller { scopes: vec![Scope::View], ..Caller::default() };
-    let api_keys = vec![ApiKey::from("plain-key"), ApiKey { key: "seeing-key".into(), caller: seeing }].into();
+async fn data_requires_the_view_scope() {
+    let viewer = Caller { scopes: vec![Scope::View], ..Caller::default() };
+    let api_keys = vec![ApiKey::from("plain-key"), ApiKey { key: "seeing-key".into(), caller: viewer }].into();
     let config = GatewayConfig { api_keys, ..GatewayConfig::default() };
-    let local = Local::with(&Cluster::serving(vec![], |_| Plan::frames(vec![])), config);
+    let gateway = TestGateway::with_config(&MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])), config);
     for (key, status) in [(None, 401), (Some("wrong-key"), 401), (Some("plain-key"), 403), (Some("seeing-key"), 200)] {
         let mut request = Request::get("/ui/data/instances");
         if let Some(key) = key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
-        let reply = local.send(request.body(Body::empty()).expect("good")).await;
-        assert_eq!(reply.status, status, "{key:?}: {}", reply.text());
+        let response = gateway.send(request.body(Body::empty()).expect("valid")).await;
+        assert_eq!(response.status, status, "{key:?}: {}", response.text());
     }
-    // The page itself tells nothing; it asks for the key.
-    assert_eq!(local.get("/ui").await.status, 200);
+    // The page itself contains no data and prompts for the key.
+    assert_eq!(gateway.get("/ui").await.status, 200);
 }

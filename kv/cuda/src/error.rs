@@ -1,68 +1,69 @@
-//! What can go wrong with a GPU. Built where it happens; matched by the worker, which then keeps to host memory.
+//! CUDA error type.
 
 use cudarc::driver::result::DriverError;
 use starling_kv_transport::TransferError;
 
-/// A fault of the GPU, its driver, or a request that does not fit its memory.
+/// A GPU or driver failure, or an invalid memory operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CudaError {
-    /// There is no usable GPU here. Nothing else of this crate can be used; nothing else is wrong.
+    /// No usable GPU or CUDA library was found. Callers can fall back to host memory.
     #[error("no GPU: {0}")]
-    Missing(String),
-    /// The driver refused or failed. After a fault of the kind "launch failed" or "illegal address" the process must make no
-    /// further use of this GPU: every later call fails alike.
-    #[error("{doing}: {message}")]
+    Unavailable(String),
+    /// A driver call failed. "Launch failed" and "illegal address" errors are sticky: every later
+    /// call on this GPU fails too.
+    #[error("{operation}: {message}")]
     Driver {
-        /// What was asked of it.
-        doing: &'static str,
-        /// Its own words.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The driver's error message.
         message: String,
     },
-    /// A page does not lie inside its memory. Nothing was copied.
-    #[error("page {page} does not lie inside its memory")]
+    /// A page is out of bounds. Nothing was copied.
+    #[error("page {page} is out of bounds")]
     OutOfBounds {
-        /// Its place in the list.
+        /// Index of the page in the span list.
         page: usize,
     },
-    /// A page does not begin and end at a multiple of [`PAGE_ALIGN`](crate::PAGE_ALIGN) bytes, or is empty. Nothing was copied.
-    #[error("page {page} does not begin and end at a multiple of 16 bytes, or is empty or too short to be hashed")]
+    /// A page is too short or not aligned to [`PAGE_ALIGN`](crate::PAGE_ALIGN) bytes. Nothing was
+    /// copied.
+    #[error("page {page} is empty, too short to hash, or not 16-byte aligned")]
     Misaligned {
-        /// Its place in the list.
+        /// Index of the page in the span list.
         page: usize,
     },
-    /// More pages than one call takes. Nothing was copied.
-    #[error("{pages} pages in one call, at most {}", crate::GPU_PAGES_MAX)]
-    TooMany {
-        /// How many there were.
+    /// The call exceeds the page limit. Nothing was copied.
+    #[error("{pages} pages in one call exceed the limit of {}", crate::MAX_GPU_PAGES)]
+    TooManyPages {
+        /// Number of pages requested.
         pages: usize,
     },
-    /// All staging memory is leased, or the lease asked for is larger than all of it.
-    #[error("{wanted} bytes of staging memory are wanted, {free} are free in one piece")]
+    /// The staging pool has no free range of the requested size.
+    #[error("staging pool exhausted: requested {requested} bytes, largest free range is {free}")]
     StagingFull {
-        /// Bytes asked for.
-        wanted: usize,
-        /// Bytes in the largest free piece.
+        /// Requested size in bytes.
+        requested: usize,
+        /// Size of the largest free range in bytes.
         free: usize,
     },
-    /// A ticket of another machine, another GPU, or of no GPU at all.
-    #[error("the ticket of shared GPU memory cannot be used here: {0}")]
-    Ticket(String),
-    /// Host memory could not be had.
+    /// An IPC handle is malformed or cannot be opened by this process.
+    #[error("invalid CUDA IPC handle: {0}")]
+    InvalidIpcHandle(String),
+    /// Host memory allocation failed.
     #[error("staging memory: {0}")]
     Host(#[from] TransferError),
 }
 
-/// Names what was asked of the driver when it fails.
-pub(crate) trait Doing<T> {
-    fn doing(self, doing: &'static str) -> Result<T, CudaError>;
+/// Attaches the name of the failed operation to a driver error.
+pub(crate) trait DriverResultExt<T> {
+    fn operation(self, operation: &'static str) -> Result<T, CudaError>;
 }
 
-impl<T> Doing<T> for Result<T, DriverError> {
-    fn doing(self, doing: &'static str) -> Result<T, CudaError> {
+impl<T> DriverResultExt<T> for Result<T, DriverError> {
+    fn operation(self, operation: &'static str) -> Result<T, CudaError> {
         self.map_err(|error| {
             let text = error.error_string().ok().and_then(|text| text.to_str().ok());
-            CudaError::Driver { doing, message: text.map_or_else(|| format!("{:?}", error.0), str::to_owned) }
+            CudaError::Driver { operation, message: text.map_or_else(|| format!("{:?}", error.0), str::to_owned) }
         })
     }
 }

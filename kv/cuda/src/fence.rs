@@ -1,7 +1,8 @@
-//! The end of work on a GPU, as a future.
+//! GPU work completion as a future.
 //!
-//! The GPU itself reports it (`cuLaunchHostFunc`), so nothing polls and no thread waits. Bounds: the caller's deadline. A
-//! GPU that failed reports nothing; [`Fence::wait`] and every poll ask it too, and the fault is the outcome.
+//! The driver signals completion through a `cuLaunchHostFunc` callback. A failed GPU never runs the
+//! callback, so [`Fence::wait`] and every poll also query the stream for errors. Callers supply
+//! their own timeout.
 
 use std::any::Any;
 use std::ffi::c_void;
@@ -24,128 +25,128 @@ use cudarc::driver::sys;
 use futures::task::AtomicWaker;
 
 use crate::error::CudaError;
-use crate::error::Doing;
+use crate::error::DriverResultExt;
 
-/// Between two questions to the GPU while a thread waits.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+/// Interval between stream error checks in a blocking wait.
+const ERROR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the GPU's report sets. It owns nothing of the GPU: the report's thread must not call the driver.
+/// Set by the host callback. Owns no GPU resources, because the callback must not call the driver.
 #[derive(Debug, Default)]
-struct Bell {
-    rung: AtomicBool,
+struct CompletionSignal {
+    complete: AtomicBool,
     waker: AtomicWaker,
-    sleepers: Condvar,
-    asleep: Mutex<()>,
+    condvar: Condvar,
+    wait_lock: Mutex<()>,
 }
 
-/// One piece of work: whether it is over, and what must stay alive until then.
+/// Submitted GPU work and the resources that must outlive it.
 #[derive(Default)]
-pub(crate) struct Work {
-    bell: Arc<Bell>,
-    kept: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
+pub(crate) struct GpuWork {
+    signal: Arc<CompletionSignal>,
+    resources: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
 }
 
-impl Work {
-    fn kept(&self) -> MutexGuard<'_, Vec<Arc<dyn Any + Send + Sync>>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+impl GpuWork {
+    fn resources(&self) -> MutexGuard<'_, Vec<Arc<dyn Any + Send + Sync>>> {
+        self.resources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn keep(&self, what: Arc<dyn Any + Send + Sync>) {
-        self.kept().push(what);
+    pub(crate) fn keep_alive(&self, resource: Arc<dyn Any + Send + Sync>) {
+        self.resources().push(resource);
     }
 
-    pub(crate) fn over(&self) -> bool {
-        self.bell.rung.load(Ordering::Acquire)
+    pub(crate) fn is_complete(&self) -> bool {
+        self.signal.complete.load(Ordering::Acquire)
     }
 
-    /// Lets go of what it kept, if it is over.
-    pub(crate) fn reap(&self) -> bool {
-        let over = self.over();
-        if over {
-            let kept = std::mem::take(&mut *self.kept());
-            drop(kept);
+    /// Releases the resources and returns `true` if the work has completed.
+    pub(crate) fn release_if_complete(&self) -> bool {
+        let is_complete = self.is_complete();
+        if is_complete {
+            let resources = std::mem::take(&mut *self.resources());
+            drop(resources);
         }
-        over
+        is_complete
     }
 
-    /// It never reached the GPU, or the GPU was waited for.
-    pub(crate) fn end(&self) {
-        self.bell.ring();
-        self.reap();
+    /// Completes work that was never submitted, or whose stream has been synchronized.
+    pub(crate) fn mark_complete(&self) {
+        self.signal.notify();
+        self.release_if_complete();
     }
 
-    /// Has the GPU report when everything that was put into `stream` so far is over.
-    pub(crate) fn report(&self, stream: &CudaStream) -> Result<(), CudaError> {
-        let data = Arc::into_raw(Arc::clone(&self.bell)).cast_mut().cast::<c_void>();
-        // SAFETY: `ring` takes back the count that `data` carries, once; the bell needs no thread of ours.
-        let result = unsafe { sys::cuLaunchHostFunc(stream.cu_stream(), Some(ring), data) }.result();
+    /// Enqueues a host callback that runs after all earlier work on `stream`.
+    pub(crate) fn enqueue_callback(&self, stream: &CudaStream) -> Result<(), CudaError> {
+        let data = Arc::into_raw(Arc::clone(&self.signal)).cast_mut().cast::<c_void>();
+        // SAFETY: `on_complete` reclaims the `Arc` reference in `data` exactly once, and may run on
+        // any thread.
+        let result = unsafe { sys::cuLaunchHostFunc(stream.cu_stream(), Some(on_complete), data) }.result();
         if result.is_err() {
-            // SAFETY: a refused call never runs, so the count is still ours.
-            drop(unsafe { Arc::from_raw(data.cast_const().cast::<Bell>()) });
+            // SAFETY: the callback was not enqueued, so this function still owns the reference.
+            drop(unsafe { Arc::from_raw(data.cast_const().cast::<CompletionSignal>()) });
         }
-        result.doing("asking for a report")
+        result.operation("enqueuing the completion callback")
     }
 }
 
-impl Bell {
-    fn ring(&self) {
-        self.rung.store(true, Ordering::Release);
+impl CompletionSignal {
+    fn notify(&self) {
+        self.complete.store(true, Ordering::Release);
         self.waker.wake();
-        drop(self.asleep.lock().unwrap_or_else(PoisonError::into_inner));
-        self.sleepers.notify_all();
+        drop(self.wait_lock.lock().unwrap_or_else(PoisonError::into_inner));
+        self.condvar.notify_all();
     }
 }
 
-unsafe extern "C" fn ring(data: *mut c_void) {
-    // SAFETY: `data` is the count that `report` gave away for this one call.
-    let bell = unsafe { Arc::from_raw(data.cast_const().cast::<Bell>()) };
-    bell.ring();
+unsafe extern "C" fn on_complete(data: *mut c_void) {
+    // SAFETY: `data` is the `Arc` reference that `enqueue_callback` leaked for this call.
+    let signal = unsafe { Arc::from_raw(data.cast_const().cast::<CompletionSignal>()) };
+    signal.notify();
 }
 
-/// The end of one call of a [`Stream`](crate::Stream). Dropping it does not stop the work; its memory stays alive until
-/// the work is over.
-#[must_use = "the bytes are not there before the fence resolves"]
+/// Resolves when a [`Stream`](crate::Stream) operation completes. Dropping the fence does not
+/// cancel the operation or free its memory early.
+#[must_use = "the copy is incomplete until the fence resolves"]
 pub struct Fence {
-    pub(crate) work: Arc<Work>,
+    pub(crate) work: Arc<GpuWork>,
     pub(crate) stream: Arc<CudaStream>,
 }
 
 impl std::fmt::Debug for Fence {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Fence").field("over", &self.work.over()).finish_non_exhaustive()
+        f.debug_struct("Fence").field("complete", &self.work.is_complete()).finish_non_exhaustive()
     }
 }
 
 impl Fence {
-    /// The outcome, if it is known by now.
-    fn outcome(&self) -> Option<Result<(), CudaError>> {
-        if self.work.reap() {
+    fn try_result(&self) -> Option<Result<(), CudaError>> {
+        if self.work.release_if_complete() {
             return Some(Ok(()));
         }
-        if let Err(error) = self.stream.context().bind_to_thread().doing("binding the GPU to a thread") {
+        if let Err(error) = self.stream.context().bind_to_thread().operation("binding the GPU to a thread") {
             return Some(Err(error));
         }
-        // SAFETY: the stream is alive; a query changes nothing.
+        // SAFETY: the stream is valid, and the query has no side effects.
         match unsafe { sys::cuStreamQuery(self.stream.cu_stream()) } {
             sys::CUresult::CUDA_SUCCESS | sys::CUresult::CUDA_ERROR_NOT_READY => None,
-            failed => Some(failed.result().doing("working on the GPU")),
+            failed => Some(failed.result().operation("executing GPU work")),
         }
     }
 
-    /// Blocks this thread until it is over, `false` when `within` has passed before.
-    pub fn wait(&self, within: Duration) -> Result<bool, CudaError> {
-        let until = Instant::now() + within;
+    /// Blocks until the operation completes. Returns `false` on timeout.
+    pub fn wait(&self, timeout: Duration) -> Result<bool, CudaError> {
+        let deadline = Instant::now() + timeout;
         loop {
-            if let Some(outcome) = self.outcome() {
+            if let Some(outcome) = self.try_result() {
                 return outcome.map(|()| true);
             }
-            let Some(left) = until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else {
+            let Some(remaining) = deadline.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero()) else {
                 return Ok(false);
             };
-            let bell = &self.work.bell;
-            let asleep = bell.asleep.lock().unwrap_or_else(PoisonError::into_inner);
-            if !self.work.over() {
-                drop(bell.sleepers.wait_timeout(asleep, left.min(ASK_EVERY)));
+            let signal = &self.work.signal;
+            let wait_lock = signal.wait_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            if !self.work.is_complete() {
+                drop(signal.condvar.wait_timeout(wait_lock, remaining.min(ERROR_POLL_INTERVAL)));
             }
         }
     }
@@ -155,7 +156,7 @@ impl Future for Fence {
     type Output = Result<(), CudaError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.work.bell.waker.register(cx.waker());
-        self.outcome().map_or(Poll::Pending, Poll::Ready)
+        self.work.signal.waker.register(cx.waker());
+        self.try_result().map_or(Poll::Pending, Poll::Ready)
     }
 }

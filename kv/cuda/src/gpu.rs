@@ -1,6 +1,4 @@
-//! One GPU, if there is one.
-//!
-//! Owns the context and the loaded kernels. Called first of all; every other type holds a handle of it.
+//! GPU device handle that owns the CUDA context and the loaded kernels.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,13 +10,13 @@ use cudarc::driver::result::DriverError;
 use cudarc::driver::sys;
 
 use crate::error::CudaError;
-use crate::error::Doing;
+use crate::error::DriverResultExt;
 use crate::kernels;
 
-/// Thread blocks that keep one multiprocessor's memory pipes busy.
-const BLOCKS_EACH: u32 = 8;
+/// Thread blocks needed to saturate one multiprocessor's memory bandwidth.
+const BLOCKS_PER_SM: u32 = 8;
 
-/// A handle of a GPU; clones share it.
+/// Reference-counted handle to a GPU.
 #[derive(Clone)]
 pub struct Gpu {
     inner: Arc<Inner>,
@@ -26,10 +24,10 @@ pub struct Gpu {
 
 struct Inner {
     context: Arc<CudaContext>,
-    copy: CudaFunction,
-    sum: CudaFunction,
+    copy_kernel: CudaFunction,
+    checksum_kernel: CudaFunction,
     name: String,
-    blocks: u32,
+    min_grid_size: u32,
 }
 
 impl fmt::Debug for Gpu {
@@ -38,58 +36,58 @@ impl fmt::Debug for Gpu {
     }
 }
 
-/// Whether the driver can be called at all. The library panics when it is called without one, so this comes first.
-fn driver() -> Result<(), CudaError> {
-    // SAFETY: it opens the driver's library and runs its initialisers, which is what the library is for.
+/// Initializes the driver. Must run first, because `cudarc` panics if the library is missing.
+fn init_driver() -> Result<(), CudaError> {
+    // SAFETY: this only loads the driver library and runs its initializers.
     if !unsafe { sys::is_culib_present() } {
-        return Err(CudaError::Missing("the driver's library libcuda.so.1 was not found".to_owned()));
+        return Err(CudaError::Unavailable("driver library libcuda.so.1 was not found".to_owned()));
     }
-    let missing = |error: DriverError| CudaError::Missing(format!("the driver does not start: {:?}", error.0));
+    let missing = |error: DriverError| CudaError::Unavailable(format!("failed to initialize the driver: {:?}", error.0));
     result::init().map_err(missing)
 }
 
 impl Gpu {
-    /// How many there are; [`CudaError::Missing`] when the driver is absent or does not start.
+    /// Returns the number of GPUs, or [`CudaError::Unavailable`] if there is no working driver.
     pub fn count() -> Result<usize, CudaError> {
-        driver()?;
-        let count = CudaContext::device_count().doing("counting GPUs")?;
+        init_driver()?;
+        let count = CudaContext::device_count().operation("counting GPUs")?;
         Ok(usize::try_from(count).unwrap_or(0))
     }
 
-    /// The GPU with this number, from 0 on, its context made and the kernels loaded.
+    /// Creates a context on the GPU with the zero-based `ordinal` and loads the kernels.
     pub fn open(ordinal: usize) -> Result<Self, CudaError> {
         let count = Self::count()?;
         if ordinal >= count {
-            return Err(CudaError::Missing(format!("number {ordinal} was asked for, {count} are here")));
+            return Err(CudaError::Unavailable(format!("device {ordinal} does not exist; found {count} devices")));
         }
-        let context = CudaContext::new(ordinal).doing("opening the GPU")?;
-        // SAFETY: all memory that this crate hands to kernels is named by address and kept alive by the fence of its use;
-        // no slice of the library is shared between streams, which is what the tracking is for.
+        let context = CudaContext::new(ordinal).operation("opening the GPU")?;
+        // SAFETY: event tracking protects `cudarc` slices shared between streams. This crate passes
+        // only raw addresses to kernels and keeps the memory alive until their fences resolve.
         unsafe { context.disable_event_tracking() };
-        let module = context.load_module(kernels::ptx()).doing("loading the kernels")?;
-        let copy = module.load_function("copy_pages").doing("finding copy_pages")?;
-        let sum = module.load_function("sum_pages").doing("finding sum_pages")?;
-        let name = context.name().doing("asking for the GPU's name")?;
+        let module = context.load_module(kernels::ptx()).operation("loading the kernels")?;
+        let copy_kernel = module.load_function("copy_pages").operation("finding copy_pages")?;
+        let checksum_kernel = module.load_function("sum_pages").operation("finding sum_pages")?;
+        let name = context.name().operation("querying the device name")?;
         let attribute = sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT;
-        let multiprocessors = context.attribute(attribute).doing("asking for the GPU's size")?;
-        let blocks = u32::try_from(multiprocessors).unwrap_or(1).max(1) * BLOCKS_EACH;
-        Ok(Self { inner: Arc::new(Inner { context, copy, sum, name, blocks }) })
+        let multiprocessors = context.attribute(attribute).operation("querying the multiprocessor count")?;
+        let min_grid_size = u32::try_from(multiprocessors).unwrap_or(1).max(1) * BLOCKS_PER_SM;
+        Ok(Self { inner: Arc::new(Inner { context, copy_kernel, checksum_kernel, name, min_grid_size }) })
     }
 
-    /// What its maker calls it.
+    /// The device's product name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.inner.name
     }
 
-    /// Its memory, bytes: free and total.
-    pub fn memory(&self) -> Result<(usize, usize), CudaError> {
-        self.inner.context.mem_get_info().doing("asking for free memory")
+    /// Returns free and total device memory in bytes.
+    pub fn memory_info(&self) -> Result<(usize, usize), CudaError> {
+        self.inner.context.mem_get_info().operation("querying free memory")
     }
 
-    /// What tells it apart from every other GPU.
+    /// The device's globally unique ID.
     pub fn uuid(&self) -> Result<[u8; 16], CudaError> {
-        let uuid = self.inner.context.uuid().doing("asking for the GPU's identity")?;
+        let uuid = self.inner.context.uuid().operation("querying the device UUID")?;
         Ok(uuid.bytes.map(|byte| byte.cast_unsigned()))
     }
 
@@ -97,22 +95,22 @@ impl Gpu {
         &self.inner.context
     }
 
-    /// Makes its context this thread's own, as every call of the driver needs.
+    /// Makes the context current on this thread, as driver calls require.
     pub(crate) fn bind(&self) -> Result<(), CudaError> {
-        self.inner.context.bind_to_thread().doing("binding the GPU to a thread")
+        self.inner.context.bind_to_thread().operation("binding the GPU to a thread")
     }
 
-    pub(crate) fn copy_pages(&self) -> &CudaFunction {
-        &self.inner.copy
+    pub(crate) fn copy_kernel(&self) -> &CudaFunction {
+        &self.inner.copy_kernel
     }
 
-    pub(crate) fn sum_pages(&self) -> &CudaFunction {
-        &self.inner.sum
+    pub(crate) fn checksum_kernel(&self) -> &CudaFunction {
+        &self.inner.checksum_kernel
     }
 
-    /// Thread blocks that a copy should have at least.
-    pub(crate) fn blocks(&self) -> u32 {
-        self.inner.blocks
+    /// Number of thread blocks a copy needs to saturate the GPU.
+    pub(crate) fn min_grid_size(&self) -> u32 {
+        self.inner.min_grid_size
     }
 }
 
@@ -120,12 +118,11 @@ impl Gpu {
 mod tests {
     use super::*;
 
-    /// On a machine with a GPU this opens it; on one without it is the one line that an operator reads.
     #[test]
-    fn a_machine_without_a_gpu_says_so_and_does_not_panic() {
+    fn open_succeeds_or_reports_unavailable() {
         match Gpu::open(0) {
             Ok(gpu) => assert!(!gpu.name().is_empty()),
-            Err(CudaError::Missing(why)) => assert!(!why.is_empty()),
+            Err(CudaError::Unavailable(reason)) => assert!(!reason.is_empty()),
             Err(other) => panic!("{other}"),
         }
     }

@@ -1,7 +1,7 @@
-//! Another process's GPU memory, mapped into this process.
+//! Maps another process's GPU memory through CUDA IPC.
 //!
-//! Closed when the last handle and the last use by a kernel are gone. Its owner must keep it allocated until then: the
-//! lease of the transfer ticket says how long.
+//! The mapping is closed once no handle or kernel uses it. The exporter must keep the memory
+//! allocated for the duration of the transfer lease.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use cudarc::driver::DriverError;
 use cudarc::driver::sys;
 
 use crate::error::CudaError;
-use crate::error::Doing;
+use crate::error::DriverResultExt;
 use crate::gpu::Gpu;
-use crate::memory::Memory;
-use crate::memory::ShareTicket;
-use crate::memory::machine;
-use crate::spans::Place;
+use crate::memory::DeviceAccessible;
+use crate::memory::IpcHandle;
+use crate::memory::boot_id;
+use crate::spans::DeviceRange;
 
-/// A handle of a peer's memory; clones share it.
+/// Reference-counted mapping of another process's GPU memory.
 #[derive(Debug, Clone)]
 pub struct PeerMemory {
     inner: Arc<Inner>,
@@ -26,55 +26,56 @@ pub struct PeerMemory {
 #[derive(Debug)]
 struct Inner {
     gpu: Gpu,
-    place: Place,
+    range: DeviceRange,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
         let closed = self.gpu.bind().and_then(|()| {
-            // SAFETY: the address is of a mapping made in `open`; no handle and no kernel that was kept is left.
-            unsafe { sys::cuIpcCloseMemHandle(self.place.base) }.result().doing("closing shared memory")
+            // SAFETY: `open` created this mapping, and no handle or kernel still uses it.
+            unsafe { sys::cuIpcCloseMemHandle(self.range.base) }.result().operation("closing shared memory")
         });
         self.gpu.context().record_err(closed.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
     }
 }
 
 impl PeerMemory {
-    /// Maps what the ticket names. [`CudaError::Ticket`] when it is from another machine or from this very process.
-    pub fn open(gpu: &Gpu, ticket: &ShareTicket) -> Result<Self, CudaError> {
-        if ticket.machine != machine()? {
-            return Err(CudaError::Ticket(
-                "it is from another machine, or from before a restart of this one".to_owned(),
+    /// Maps exported memory. Fails with [`CudaError::InvalidIpcHandle`] if the handle comes from
+    /// another machine or from this process.
+    pub fn open(gpu: &Gpu, ipc_handle: &IpcHandle) -> Result<Self, CudaError> {
+        if ipc_handle.boot_id != boot_id()? {
+            return Err(CudaError::InvalidIpcHandle(
+                "exported on another machine or before a reboot".to_owned(),
             ));
         }
-        if ticket.process == std::process::id() {
-            return Err(CudaError::Ticket("it is of this process, which uses its own memory directly".to_owned()));
+        if ipc_handle.pid == std::process::id() {
+            return Err(CudaError::InvalidIpcHandle("exported by this process; use the allocation directly".to_owned()));
         }
         gpu.bind()?;
-        let handle = sys::CUipcMemHandle { reserved: ticket.handle.map(u8::cast_signed) };
+        let handle = sys::CUipcMemHandle { reserved: ipc_handle.handle.map(u8::cast_signed) };
         let flags = sys::CUipcMem_flags_enum::CU_IPC_MEM_LAZY_ENABLE_PEER_ACCESS as u32;
         let mut base = 0;
-        // SAFETY: the handle was made by the driver of the sharing process; one that it does not know is refused.
+        // SAFETY: the exporter's driver created the handle, and the driver rejects unknown handles.
         let opened = unsafe { sys::cuIpcOpenMemHandle_v2(&raw mut base, handle, flags) };
-        opened.result().doing("opening a peer's memory of the GPU")?;
-        let place = Place { base, len: ticket.len };
-        Ok(Self { inner: Arc::new(Inner { gpu: gpu.clone(), place }) })
+        opened.result().operation("opening an IPC memory handle")?;
+        let range = DeviceRange { base, len: ipc_handle.len };
+        Ok(Self { inner: Arc::new(Inner { gpu: gpu.clone(), range }) })
     }
 
-    /// Bytes.
+    /// Size in bytes.
     #[must_use]
-    #[allow(clippy::len_without_is_empty, reason = "a memory is never empty")]
+    #[allow(clippy::len_without_is_empty, reason = "a mapping is never empty")]
     pub fn len(&self) -> u64 {
-        self.inner.place.len
+        self.inner.range.len
     }
 }
 
-impl Memory for PeerMemory {
-    fn place(&self) -> Place {
-        self.inner.place
+impl DeviceAccessible for PeerMemory {
+    fn range(&self) -> DeviceRange {
+        self.inner.range
     }
 
-    fn keep(&self) -> Arc<dyn Any + Send + Sync> {
+    fn keep_alive(&self) -> Arc<dyn Any + Send + Sync> {
         Arc::clone(&self.inner) as Arc<dyn Any + Send + Sync>
     }
 }

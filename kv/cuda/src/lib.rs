@@ -1,23 +1,21 @@
-//! KV blocks in the memory of NVIDIA GPUs.
+//! KV block storage and copies in NVIDIA GPU memory.
 //!
-//! Called by workers whose engine computes on a GPU, and by `bench/gpu`; calls the CUDA driver, which is opened at run time.
-//! A machine without one builds this crate, passes its tests, and gets [`CudaError::Missing`] from [`Gpu::open`] with what
-//! is missing in one line.
+//! The CUDA driver is loaded at run time. Without one, the crate still builds and [`Gpu::open`]
+//! returns [`CudaError::Unavailable`].
 //!
-//! How blocks leave a GPU:
+//! Blocks leave a GPU by three paths:
 //!
-//! - **To this process's host memory, a disk or another machine:** [`Staging`] is host memory that the GPU can reach and
-//!   that is also a [`starling_kv_transport::Region`]. [`Stream::copy`] gathers scattered pages into a lease of it with
-//!   one kernel, and any transport (`shm`, `tcp`, `ucx`) moves it from there. The other side scatters from its own.
-//! - **To another process on the same machine:** [`DeviceMemory::share`] gives a ticket that [`PeerMemory::open`] maps. The
-//!   same kernel then copies from GPU to GPU, without the host.
-//! - **Between tiers:** the device pool is [`starling_kv::pool::BlockPool`] over a [`DevicePool`]; what it evicts is gathered
-//!   for the host tier.
+//! - **To host memory, disk or another machine:** [`Stream::copy`] gathers scattered pages into a
+//!   [`StagingPool`] with one kernel. The pool is also a [`starling_kv_transport::Region`], so any
+//!   transport can send from it.
+//! - **To another local process:** [`DeviceMemory::export_ipc`] returns a handle that
+//!   [`PeerMemory::open`] maps for device-to-device copies. The importing process gains access to
+//!   the whole allocation.
+//! - **To an offload tier:** blocks that [`starling_kv::pool::BlockPool`] evicts from a
+//!   [`DevicePool`] are gathered for the host tier.
 //!
-//! [`Stream::sums`] hashes pages on the GPU to the same numbers as [`starling_kv_transport::page_sum`], so a block that
-//! never touched the host is verified like every other. A [`Fence`] is a future: no thread waits for a GPU.
-//!
-//! What is trusted: as with shared memory, a process that opened a ticket can read all of the shared memory.
+//! [`Stream::checksums`] computes [`starling_kv_transport::page_checksum`] on the GPU, so blocks
+//! can be verified without a host copy. Completion is reported through the [`Fence`] future.
 
 mod error;
 mod fence;
@@ -37,16 +35,16 @@ pub use kernels::PTX;
 pub use kernels::SOURCE;
 pub use kernels::compile;
 pub use memory::DeviceMemory;
-pub use memory::ShareTicket;
-pub use spans::GPU_PAGES_MAX;
+pub use memory::IpcHandle;
+pub use spans::MAX_GPU_PAGES;
 pub use spans::PAGE_ALIGN;
-pub use spans::Place;
-pub use spans::SUM_BYTES_MIN;
+pub use spans::DeviceRange;
+pub use spans::MIN_CHECKSUM_BYTES;
 pub use spans::Span;
 pub use ipc::PeerMemory;
 pub use pool::DevicePool;
-pub use staging::Lease;
-pub use staging::Staging;
-pub use stream::End;
+pub use staging::StagingBuffer;
+pub use staging::StagingPool;
+pub use stream::BufferRef;
 pub use stream::Stream;
-pub use stream::Sums;
+pub use stream::ChecksumFuture;

@@ -1,6 +1,6 @@
-//! The blocks of a device pool: where block `n` lies in a GPU's memory, and the spans that gather or scatter some of them.
+//! Block layout in device memory, with gather and scatter spans.
 //!
-//! Which block holds what is [`starling_kv::pool::BlockPool`]'s, over the same slots. Pure but for the memory it holds.
+//! Slot allocation is handled by [`starling_kv::pool::BlockPool`].
 
 use starling_kv::pool::BlockSlot;
 
@@ -9,8 +9,8 @@ use crate::gpu::Gpu;
 use crate::memory::DeviceMemory;
 use crate::spans::Span;
 
-/// Blocks of one size in one memory. Block `n` lies at `n * block_bytes`, all its layers together, so that moving a block
-/// between tiers is one page.
+/// Fixed-size blocks in one device allocation. Block `n` starts at `n * block_bytes` and stores its
+/// layers contiguously, so offloading a block copies one page.
 #[derive(Debug, Clone)]
 pub struct DevicePool {
     memory: DeviceMemory,
@@ -18,7 +18,7 @@ pub struct DevicePool {
 }
 
 impl DevicePool {
-    /// `blocks` blocks of `block_bytes` each, at least 1; a block's size must be a multiple of 16 bytes.
+    /// Allocates `blocks` blocks (at least 1). `block_bytes` must be a nonzero multiple of 16.
     pub fn new(gpu: &Gpu, blocks: u32, block_bytes: u64) -> Result<Self, CudaError> {
         if block_bytes == 0 || !block_bytes.is_multiple_of(crate::PAGE_ALIGN) {
             return Err(CudaError::Misaligned { page: 0 });
@@ -28,25 +28,25 @@ impl DevicePool {
         Ok(Self { memory: DeviceMemory::new(gpu, len)?, block_bytes })
     }
 
-    /// The memory.
+    /// The backing allocation.
     #[must_use]
     pub fn memory(&self) -> &DeviceMemory {
         &self.memory
     }
 
-    /// Bytes of a block.
+    /// Size of one block in bytes.
     #[must_use]
     pub fn block_bytes(&self) -> u64 {
         self.block_bytes
     }
 
-    /// From these blocks into memory where they lie one after another, in this order.
+    /// Returns spans that copy `blocks`, in order, into a contiguous buffer.
     #[must_use]
     pub fn gather(&self, blocks: &[BlockSlot]) -> Vec<Span> {
         spans(self.block_bytes, blocks, |block, row| Span { from: block, to: row, len: self.block_bytes })
     }
 
-    /// From memory where they lie one after another, in this order, into these blocks.
+    /// Returns spans that copy a contiguous buffer into `blocks`, in order.
     #[must_use]
     pub fn scatter(&self, blocks: &[BlockSlot]) -> Vec<Span> {
         spans(self.block_bytes, blocks, |block, row| Span { from: row, to: block, len: self.block_bytes })
@@ -62,12 +62,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gather_and_scatter_are_each_others_opposite() {
+    fn scatter_inverts_gather() {
         let blocks = [BlockSlot(7), BlockSlot(0), BlockSlot(3)];
-        let out = spans(64, &blocks, |block, row| Span { from: block, to: row, len: 64 });
-        let back = spans(64, &blocks, |block, row| Span { from: row, to: block, len: 64 });
-        assert_eq!(out[0], Span { from: 448, to: 0, len: 64 });
-        assert_eq!(out[2], Span { from: 192, to: 128, len: 64 });
-        assert!(out.iter().zip(&back).all(|(out, back)| (out.from, out.to) == (back.to, back.from)));
+        let gather = spans(64, &blocks, |block, row| Span { from: block, to: row, len: 64 });
+        let scatter = spans(64, &blocks, |block, row| Span { from: row, to: block, len: 64 });
+        assert_eq!(gather[0], Span { from: 448, to: 0, len: 64 });
+        assert_eq!(gather[2], Span { from: 192, to: 128, len: 64 });
+        assert!(gather.iter().zip(&scatter).all(|(gather, scatter)| (gather.from, gather.to) == (scatter.to, scatter.from)));
     }
 }

@@ -1,7 +1,7 @@
-//! Host memory that a GPU reaches and that every transport can move.
+//! Pinned host memory for staging copies between a GPU and the transports.
 //!
-//! Owns a shared region, pinned for the GPU for as long as a handle, a lease or a kernel uses it. What is leased to whom
-//! is decided by [`Pieces`], which is pure. Bounds: the region; a lease that does not fit now is refused at once.
+//! The region stays pinned while any handle, buffer or kernel uses it. Allocation is first-fit and
+//! fails immediately when no free range is large enough.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -16,17 +16,17 @@ use cudarc::driver::sys;
 use starling_kv_transport::Region;
 
 use crate::error::CudaError;
-use crate::error::Doing;
+use crate::error::DriverResultExt;
 use crate::gpu::Gpu;
-use crate::memory::Memory;
-use crate::spans::Place;
+use crate::memory::DeviceAccessible;
+use crate::spans::DeviceRange;
 
-/// Leases begin and end at multiples of this many bytes, so that no two touch one page of the operating system.
-const LEASE_ALIGN: usize = 4096;
+/// Keeps buffers from sharing an OS page.
+const BUFFER_ALIGN: usize = 4096;
 
-/// A handle of pinned host memory; clones share it.
+/// Reference-counted pool of pinned host memory.
 #[derive(Debug, Clone)]
-pub struct Staging {
+pub struct StagingPool {
     inner: Arc<Inner>,
 }
 
@@ -34,142 +34,143 @@ pub struct Staging {
 struct Inner {
     gpu: Gpu,
     region: Region,
-    device: u64,
-    pieces: Mutex<Pieces>,
+    device_address: u64,
+    free_list: Mutex<FreeList>,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
         let released = self.gpu.bind().and_then(|()| {
-            // SAFETY: the region was registered in `new` and is still mapped; no lease and no kernel is left.
-            unsafe { sys::cuMemHostUnregister(self.region.base().cast::<c_void>()) }.result().doing("unpinning")
+            // SAFETY: `new` registered the region, which is still mapped. No buffer or kernel uses
+            // it.
+            unsafe { sys::cuMemHostUnregister(self.region.base().cast::<c_void>()) }.result().operation("unpinning")
         });
         self.gpu.context().record_err(released.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_UNKNOWN)));
     }
 }
 
 impl Inner {
-    fn pieces(&self) -> MutexGuard<'_, Pieces> {
-        self.pieces.lock().unwrap_or_else(PoisonError::into_inner)
+    fn free_list(&self) -> MutexGuard<'_, FreeList> {
+        self.free_list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Staging {
-    /// `len` bytes, rounded up to a multiple of 4 KiB, pinned and mapped for the GPU.
+impl StagingPool {
+    /// Allocates, pins and maps `len` bytes, rounded up to a multiple of 4 KiB.
     pub fn new(gpu: &Gpu, len: usize) -> Result<Self, CudaError> {
-        let len = len.max(1).next_multiple_of(LEASE_ALIGN);
+        let len = len.max(1).next_multiple_of(BUFFER_ALIGN);
         let region = Region::shared("starling-kv-staging", len)?;
         region.populate()?;
         gpu.bind()?;
         let flags = sys::CU_MEMHOSTREGISTER_PORTABLE | sys::CU_MEMHOSTREGISTER_DEVICEMAP;
         let base = region.base().cast::<c_void>();
-        // SAFETY: the region is a mapping of `len` bytes, present since `populate`, and outlives the registration.
-        unsafe { sys::cuMemHostRegister_v2(base, len, flags) }.result().doing("pinning host memory")?;
-        let mut inner = Inner { gpu: gpu.clone(), region, device: 0, pieces: Mutex::new(Pieces::new(len)) };
+        // SAFETY: the region is a populated mapping of `len` bytes that outlives the registration.
+        unsafe { sys::cuMemHostRegister_v2(base, len, flags) }.result().operation("pinning host memory")?;
+        let mut inner = Inner { gpu: gpu.clone(), region, device_address: 0, free_list: Mutex::new(FreeList::new(len)) };
         // SAFETY: the range was registered with DEVICEMAP just now.
-        let mapped = unsafe { sys::cuMemHostGetDevicePointer_v2(&raw mut inner.device, base, 0) };
-        mapped.result().doing("mapping pinned memory")?;
+        let mapped = unsafe { sys::cuMemHostGetDevicePointer_v2(&raw mut inner.device_address, base, 0) };
+        mapped.result().operation("mapping pinned memory")?;
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The same memory as transports see it; a lease's [`Lease::offset`] is an offset in it.
+    /// The backing region, for use with transports.
     #[must_use]
     pub fn region(&self) -> &Region {
         &self.inner.region
     }
 
-    /// `len` bytes in one piece, until the lease is dropped.
-    pub fn lease(&self, len: usize) -> Result<Lease, CudaError> {
-        let mut pieces = self.inner.pieces();
-        let Some((offset, len)) = pieces.take(len) else {
-            return Err(CudaError::StagingFull { wanted: len, free: pieces.largest() });
+    /// Allocates a contiguous buffer of at least `len` bytes.
+    pub fn allocate(&self, len: usize) -> Result<StagingBuffer, CudaError> {
+        let mut free_list = self.inner.free_list();
+        let Some((offset, len)) = free_list.allocate(len) else {
+            return Err(CudaError::StagingFull { requested: len, free: free_list.largest() });
         };
-        Ok(Lease { held: Arc::new(Held { staging: Arc::clone(&self.inner), offset, len }) })
+        Ok(StagingBuffer { allocation: Arc::new(Allocation { staging: Arc::clone(&self.inner), offset, len }) })
     }
 
-    /// Bytes that are not leased.
+    /// Total unallocated bytes.
     #[must_use]
-    pub fn free(&self) -> usize {
-        self.inner.pieces().free.values().sum()
+    pub fn free_bytes(&self) -> usize {
+        self.inner.free_list().free.values().sum()
     }
 }
 
-/// A part of the staging memory; clones share it, and the last one, or the last kernel that uses it, gives it back.
+/// Reference-counted staging buffer. Returns to the pool once no handle or kernel uses it.
 #[derive(Debug, Clone)]
-pub struct Lease {
-    held: Arc<Held>,
+pub struct StagingBuffer {
+    allocation: Arc<Allocation>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct Allocation {
     staging: Arc<Inner>,
     offset: usize,
     len: usize,
 }
 
-impl Drop for Held {
+impl Drop for Allocation {
     fn drop(&mut self) {
-        self.staging.pieces().give(self.offset, self.len);
+        self.staging.free_list().release(self.offset, self.len);
     }
 }
 
-impl Lease {
-    /// Where it begins in [`Staging::region`], bytes.
+impl StagingBuffer {
+    /// Byte offset in [`StagingPool::region`].
     #[must_use]
     pub fn offset(&self) -> u64 {
-        self.held.offset as u64
+        self.allocation.offset as u64
     }
 
-    /// Bytes: what was asked for, rounded up to a multiple of 4 KiB.
+    /// Size in bytes, a multiple of 4 KiB.
     #[must_use]
-    #[allow(clippy::len_without_is_empty, reason = "a lease is never empty")]
+    #[allow(clippy::len_without_is_empty, reason = "a buffer is never empty")]
     pub fn len(&self) -> u64 {
-        self.held.len as u64
+        self.allocation.len as u64
     }
 }
 
-impl Memory for Lease {
-    fn place(&self) -> Place {
-        Place { base: self.held.staging.device + self.offset(), len: self.len() }
+impl DeviceAccessible for StagingBuffer {
+    fn range(&self) -> DeviceRange {
+        DeviceRange { base: self.allocation.staging.device_address + self.offset(), len: self.len() }
     }
 
-    fn keep(&self) -> Arc<dyn Any + Send + Sync> {
-        Arc::clone(&self.held) as Arc<dyn Any + Send + Sync>
+    fn keep_alive(&self) -> Arc<dyn Any + Send + Sync> {
+        Arc::clone(&self.allocation) as Arc<dyn Any + Send + Sync>
     }
 }
 
-/// Which parts are free: offset to length, never two that touch.
+/// Coalesced free ranges, as a map from offset to length.
 #[derive(Debug)]
-struct Pieces {
+struct FreeList {
     free: BTreeMap<usize, usize>,
 }
 
-impl Pieces {
+impl FreeList {
     fn new(len: usize) -> Self {
         Self { free: BTreeMap::from([(0, len)]) }
     }
 
-    /// The first piece that is long enough, cut to a multiple of the alignment.
-    fn take(&mut self, len: usize) -> Option<(usize, usize)> {
-        let len = len.max(1).checked_next_multiple_of(LEASE_ALIGN)?;
-        let (&offset, &piece) = self.free.iter().find(|(_, piece)| **piece >= len)?;
+    /// First-fit allocation. Returns the offset and the aligned length.
+    fn allocate(&mut self, len: usize) -> Option<(usize, usize)> {
+        let len = len.max(1).checked_next_multiple_of(BUFFER_ALIGN)?;
+        let (&offset, &free_len) = self.free.iter().find(|(_, free_len)| **free_len >= len)?;
         self.free.remove(&offset);
-        if piece > len {
-            self.free.insert(offset + len, piece - len);
+        if free_len > len {
+            self.free.insert(offset + len, free_len - len);
         }
         Some((offset, len))
     }
 
-    fn give(&mut self, offset: usize, len: usize) {
+    fn release(&mut self, offset: usize, len: usize) {
         let (mut begin, mut end) = (offset, offset + len);
-        if let Some(after) = self.free.remove(&end) {
-            end += after;
+        if let Some(next_len) = self.free.remove(&end) {
+            end += next_len;
         }
-        if let Some((&before, &length)) = self.free.range(..offset).next_back()
-            && before + length == offset
+        if let Some((&prev_offset, &prev_len)) = self.free.range(..offset).next_back()
+            && prev_offset + prev_len == offset
         {
-            self.free.remove(&before);
-            begin = before;
+            self.free.remove(&prev_offset);
+            begin = prev_offset;
         }
         self.free.insert(begin, end - begin);
     }
@@ -184,18 +185,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_come_back_whole_in_every_order() {
-        const K: usize = LEASE_ALIGN;
+    fn free_list_coalesces_in_any_release_order() {
+        const K: usize = BUFFER_ALIGN;
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-            let mut pieces = Pieces::new(8 * K);
-            let taken = [pieces.take(1).unwrap(), pieces.take(K + 1).unwrap(), pieces.take(3 * K).unwrap()];
-            assert_eq!(taken, [(0, K), (K, 2 * K), (3 * K, 3 * K)]);
-            assert_eq!((pieces.take(3 * K), pieces.largest()), (None, 2 * K));
-            for at in order {
-                pieces.give(taken[at].0, taken[at].1);
+            let mut free_list = FreeList::new(8 * K);
+            let allocated = [free_list.allocate(1).unwrap(), free_list.allocate(K + 1).unwrap(), free_list.allocate(3 * K).unwrap()];
+            assert_eq!(allocated, [(0, K), (K, 2 * K), (3 * K, 3 * K)]);
+            assert_eq!((free_list.allocate(3 * K), free_list.largest()), (None, 2 * K));
+            for index in order {
+                free_list.release(allocated[index].0, allocated[index].1);
             }
-            assert_eq!(pieces.free, BTreeMap::from([(0, 8 * K)]), "{order:?}");
+            assert_eq!(free_list.free, BTreeMap::from([(0, 8 * K)]), "{order:?}");
         }
-        assert_eq!(Pieces::new(K).take(usize::MAX), None);
+        assert_eq!(FreeList::new(K).allocate(usize::MAX), None);
     }
 }

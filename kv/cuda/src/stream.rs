@@ -1,7 +1,7 @@
-//! A queue of work on a GPU: copies of scattered pages, and their sums.
+//! CUDA stream for scatter-gather page copies and checksums.
 //!
-//! Called by workers and by `bench/gpu`. Work of one stream runs in order; two streams run side by side. Bounds: the page
-//! lists of all work on its way fit `LIST_BYTES` of pinned memory; work that does not fit is refused at once.
+//! Operations on one stream run in order. The page lists of in-flight operations share
+//! `SCRATCH_BYTES` of pinned memory; an operation that does not fit fails immediately.
 
 use std::fmt;
 use std::future::Future;
@@ -20,35 +20,35 @@ use cudarc::driver::PushKernelArg;
 use cudarc::driver::sys;
 
 use crate::error::CudaError;
-use crate::error::Doing;
+use crate::error::DriverResultExt;
 use crate::fence::Fence;
-use crate::fence::Work;
+use crate::fence::GpuWork;
 use crate::gpu::Gpu;
 use crate::memory::DeviceMemory;
-use crate::memory::Memory;
+use crate::memory::DeviceAccessible;
 use crate::spans;
-use crate::spans::GPU_PAGES_MAX;
+use crate::spans::MAX_GPU_PAGES;
 use crate::spans::KernelPage;
 use crate::spans::Span;
 use crate::ipc::PeerMemory;
-use crate::staging::Lease;
-use crate::staging::Staging;
+use crate::staging::StagingBuffer;
+use crate::staging::StagingPool;
 
-/// Pinned memory for lists and sums: four calls of the largest size on their way.
-const LIST_BYTES: usize = 4 * GPU_PAGES_MAX * (size_of::<KernelPage>() + size_of::<u64>());
-/// Threads of a thread block, as the kernels expect.
-const THREADS: u32 = 256;
-/// Pages that one thread block hashes, as the kernel expects.
-const SUMMED_EACH: u32 = 32;
+/// Pinned memory for the page lists and checksums of four maximum-size calls.
+const SCRATCH_BYTES: usize = 4 * MAX_GPU_PAGES * (size_of::<KernelPage>() + size_of::<u64>());
+/// Must match the kernels.
+const THREADS_PER_BLOCK: u32 = 256;
+/// Pages hashed per thread block. Must match the kernel.
+const CHECKSUMS_PER_BLOCK: u32 = 32;
 
 /// A queue of work on one GPU.
 pub struct Stream {
     gpu: Gpu,
     stream: Arc<CudaStream>,
-    /// Kernels read their lists, and write sums, over the bus: a few bytes for each page.
-    lists: Staging,
-    /// Work whose end nobody may be waiting for; what it keeps is let go here.
-    under_way: Mutex<Vec<Arc<Work>>>,
+    /// Page lists and checksum outputs. Kernels access these few bytes per page over the bus.
+    scratch: StagingPool,
+    /// Keeps each operation's memory alive even if its fence is dropped.
+    inflight: Mutex<Vec<Arc<GpuWork>>>,
 }
 
 impl fmt::Debug for Stream {
@@ -59,26 +59,26 @@ impl fmt::Debug for Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // After a failed GPU nothing runs any more, so letting go is right in both cases.
-        let ended = self.gpu.bind().and_then(|()| self.stream.synchronize().doing("waiting for the GPU"));
-        debug_assert!(ended.is_ok() || cfg!(not(test)), "{ended:?}");
-        self.under_way().drain(..).for_each(|work| work.end());
+        // A failed GPU runs no more work, so the memory can be released even if this fails.
+        let synchronized = self.gpu.bind().and_then(|()| self.stream.synchronize().operation("waiting for the GPU"));
+        debug_assert!(synchronized.is_ok() || cfg!(not(test)), "{synchronized:?}");
+        self.inflight().drain(..).for_each(|work| work.mark_complete());
     }
 }
 
-/// What a copy reads or writes: memory of this GPU, of a peer, or staging.
+/// Source or destination of a copy.
 #[derive(Debug, Clone, Copy)]
-pub enum End<'a> {
-    /// Memory of this process on the GPU.
+pub enum BufferRef<'a> {
+    /// Device memory owned by this process.
     Device(&'a DeviceMemory),
-    /// Memory of another process.
+    /// Device memory mapped from another process.
     Peer(&'a PeerMemory),
     /// Pinned host memory.
-    Staged(&'a Lease),
+    Staged(&'a StagingBuffer),
 }
 
-impl<'a> End<'a> {
-    fn memory(self) -> &'a dyn Memory {
+impl<'a> BufferRef<'a> {
+    fn memory(self) -> &'a dyn DeviceAccessible {
         match self {
             Self::Device(memory) => memory,
             Self::Peer(memory) => memory,
@@ -88,129 +88,129 @@ impl<'a> End<'a> {
 }
 
 impl Stream {
-    /// A new queue beside all others.
+    /// Creates an independent stream on `gpu`.
     pub fn new(gpu: &Gpu) -> Result<Self, CudaError> {
-        let stream = gpu.context().new_stream().doing("making a stream")?;
-        let lists = Staging::new(gpu, LIST_BYTES)?;
-        Ok(Self { gpu: gpu.clone(), stream, lists, under_way: Mutex::default() })
+        let stream = gpu.context().new_stream().operation("creating a stream")?;
+        let scratch = StagingPool::new(gpu, SCRATCH_BYTES)?;
+        Ok(Self { gpu: gpu.clone(), stream, scratch, inflight: Mutex::default() })
     }
 
-    /// Copies spans from one memory to another with one kernel. Spans of one call must not overlap where they are written.
-    /// All of them are checked before any byte moves. The memories stay alive until the copy is over, whatever happens to
-    /// the fence.
-    pub fn copy(&self, from: End<'_>, to: End<'_>, spans: &[Span]) -> Result<Fence, CudaError> {
+    /// Validates all spans, then copies them with one kernel launch. Destinations must not overlap.
+    /// Both buffers stay alive until the copy completes, even if the fence is dropped.
+    pub fn copy(&self, from: BufferRef<'_>, to: BufferRef<'_>, spans: &[Span]) -> Result<Fence, CudaError> {
         let (from, to) = (from.memory(), to.memory());
-        let list = spans::list(from.place(), to.place(), spans)?;
-        let slices = spans::slices(&list, self.gpu.blocks());
+        let list = spans::copy_list(from.range(), to.range(), spans)?;
+        let slices = spans::slices_per_page(&list, self.gpu.min_grid_size());
         self.gpu.bind()?;
-        let work = self.work(&[from, to]);
+        let work = self.new_work(&[from, to]);
         if !list.is_empty() {
-            let address = self.listed(&list, &work)?;
-            let mut launch = self.stream.launch_builder(self.gpu.copy_pages());
+            let address = self.stage_page_list(&list, &work)?;
+            let mut launch = self.stream.launch_builder(self.gpu.copy_kernel());
             launch.arg(&address).arg(&slices);
-            // SAFETY: the arguments are those of `copy_pages`; every address in the list lies, with its length, in memory
-            // that `work` keeps until the kernel is over.
-            unsafe { launch.launch(grid(list.len() as u32 * slices)) }.doing("starting a copy")?;
+            // SAFETY: the arguments match `copy_pages`. Every listed range is within memory that
+            // `work` keeps alive until the kernel completes.
+            unsafe { launch.launch(launch_config(list.len() as u32 * slices)) }.operation("starting a copy")?;
         }
-        self.submitted(work)
+        self.record_fence(work)
     }
 
-    /// Copies one span with the GPU's copy engine instead of a kernel: for what lies together on both sides. Bounds and
-    /// lifetimes as in [`Stream::copy`]; the span need not be aligned.
-    pub fn copy_whole(&self, from: End<'_>, to: End<'_>, span: Span) -> Result<Fence, CudaError> {
+    /// Like [`Stream::copy`], but copies a single, possibly unaligned span with the GPU's copy
+    /// engine.
+    pub fn copy_contiguous(&self, from: BufferRef<'_>, to: BufferRef<'_>, span: Span) -> Result<Fence, CudaError> {
         let (from, to) = (from.memory(), to.memory());
-        let ends = (from.place().at(span.from, span.len), to.place().at(span.to, span.len));
-        let (Some(begin), Some(target)) = ends else { return Err(CudaError::OutOfBounds { page: 0 }) };
+        let addresses = (from.range().checked_address(span.from, span.len), to.range().checked_address(span.to, span.len));
+        let (Some(src), Some(dst)) = addresses else { return Err(CudaError::OutOfBounds { page: 0 }) };
         let len = usize::try_from(span.len).map_err(|_| CudaError::OutOfBounds { page: 0 })?;
         self.gpu.bind()?;
-        let work = self.work(&[from, to]);
-        // SAFETY: both ranges were checked against memory that `work` keeps until the copy is over.
-        let started = unsafe { sys::cuMemcpyAsync(target, begin, len, self.stream.cu_stream()) };
-        started.result().doing("starting a copy")?;
-        self.submitted(work)
+        let work = self.new_work(&[from, to]);
+        // SAFETY: both ranges are within memory that `work` keeps alive until the copy completes.
+        let started = unsafe { sys::cuMemcpyAsync(dst, src, len, self.stream.cu_stream()) };
+        started.result().operation("starting a copy")?;
+        self.record_fence(work)
     }
 
-    /// The xxh3-64 of each span (`to` is not looked at), the same numbers as [`starling_kv_transport::page_sum`].
-    pub fn sums(&self, memory: End<'_>, spans: &[Span]) -> Result<Sums, CudaError> {
+    /// Computes [`starling_kv_transport::page_checksum`] over the source range of each span.
+    pub fn checksums(&self, memory: BufferRef<'_>, spans: &[Span]) -> Result<ChecksumFuture, CudaError> {
         let memory = memory.memory();
-        let list = spans::hashed(memory.place(), spans)?;
-        let result = self.lists.lease(list.len() * size_of::<u64>())?;
-        let work = self.work(&[memory, &result]);
+        let list = spans::checksum_list(memory.range(), spans)?;
+        let result = self.scratch.allocate(list.len() * size_of::<u64>())?;
+        let work = self.new_work(&[memory, &result]);
         if !list.is_empty() {
-            let (address, count, sums) = (self.listed(&list, &work)?, list.len() as u32, result.place().base);
-            let mut launch = self.stream.launch_builder(self.gpu.sum_pages());
-            launch.arg(&address).arg(&count).arg(&sums);
-            // SAFETY: the arguments are those of `sum_pages`; the list is as for a copy, and `sums` has room for `count`.
-            unsafe { launch.launch(grid(count.div_ceil(SUMMED_EACH))) }.doing("starting a hash")?;
+            let (address, count, checksums) = (self.stage_page_list(&list, &work)?, list.len() as u32, result.range().base);
+            let mut launch = self.stream.launch_builder(self.gpu.checksum_kernel());
+            launch.arg(&address).arg(&count).arg(&checksums);
+            // SAFETY: the arguments match `checksum_kernel`, `work` keeps every listed range alive,
+            // and the output holds `count` values.
+            unsafe { launch.launch(launch_config(count.div_ceil(CHECKSUMS_PER_BLOCK))) }.operation("starting a hash")?;
         }
-        Ok(Sums { fence: self.submitted(work)?, lists: self.lists.clone(), result, count: spans.len() })
+        Ok(ChecksumFuture { fence: self.record_fence(work)?, scratch: self.scratch.clone(), result, count: spans.len() })
     }
 
-    fn under_way(&self) -> MutexGuard<'_, Vec<Arc<Work>>> {
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inflight(&self) -> MutexGuard<'_, Vec<Arc<GpuWork>>> {
+        self.inflight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// New work that keeps these memories; what is over is let go first.
-    fn work(&self, memories: &[&dyn Memory]) -> Arc<Work> {
-        self.under_way().retain(|work| !work.reap());
-        let work = Arc::new(Work::default());
-        memories.iter().for_each(|memory| work.keep(memory.keep()));
+    /// Releases completed work, then creates an entry that keeps `buffers` alive.
+    fn new_work(&self, buffers: &[&dyn DeviceAccessible]) -> Arc<GpuWork> {
+        self.inflight().retain(|work| !work.release_if_complete());
+        let work = Arc::new(GpuWork::default());
+        buffers.iter().for_each(|memory| work.keep_alive(memory.keep_alive()));
         work
     }
 
-    /// Puts a list where the kernel reads it, and says where that is.
-    fn listed(&self, list: &[KernelPage], work: &Work) -> Result<u64, CudaError> {
-        let lease = self.lists.lease(size_of_val(list))?;
-        let words = list.iter().flat_map(|page| [page.from, page.to, page.bytes]);
-        let bytes: Vec<u8> = words.flat_map(u64::to_ne_bytes).collect();
-        self.lists.region().write(lease.offset(), &bytes).ok_or(CudaError::OutOfBounds { page: 0 })?;
-        work.keep(lease.keep());
-        Ok(lease.place().base)
+    /// Writes `list` to scratch memory and returns its device address.
+    fn stage_page_list(&self, list: &[KernelPage], work: &GpuWork) -> Result<u64, CudaError> {
+        let buffer = self.scratch.allocate(size_of_val(list))?;
+        let values = list.iter().flat_map(|page| [page.from, page.to, page.bytes]);
+        let bytes: Vec<u8> = values.flat_map(u64::to_ne_bytes).collect();
+        self.scratch.region().write(buffer.offset(), &bytes).ok_or(CudaError::OutOfBounds { page: 0 })?;
+        work.keep_alive(buffer.keep_alive());
+        Ok(buffer.range().base)
     }
 
-    /// The fence behind all that was put into the stream.
-    fn submitted(&self, work: Arc<Work>) -> Result<Fence, CudaError> {
+    /// Returns a fence for all work enqueued so far.
+    fn record_fence(&self, work: Arc<GpuWork>) -> Result<Fence, CudaError> {
         self.gpu.bind()?;
-        if let Err(error) = work.report(&self.stream) {
-            // Nobody would be told of the end, so it is awaited here.
-            self.stream.synchronize().doing("waiting for the GPU")?;
-            work.end();
+        if let Err(error) = work.enqueue_callback(&self.stream) {
+            // No callback will signal completion, so wait synchronously.
+            self.stream.synchronize().operation("waiting for the GPU")?;
+            work.mark_complete();
             return Err(error);
         }
-        self.under_way().push(Arc::clone(&work));
+        self.inflight().push(Arc::clone(&work));
         Ok(Fence { work, stream: Arc::clone(&self.stream) })
     }
 }
 
-fn grid(blocks: u32) -> LaunchConfig {
-    LaunchConfig { grid_dim: (blocks, 1, 1), block_dim: (THREADS, 1, 1), shared_mem_bytes: 0 }
+fn launch_config(blocks: u32) -> LaunchConfig {
+    LaunchConfig { grid_dim: (blocks, 1, 1), block_dim: (THREADS_PER_BLOCK, 1, 1), shared_mem_bytes: 0 }
 }
 
-/// The sums of one call of [`Stream::sums`], when they are there.
+/// Future returned by [`Stream::checksums`].
 #[derive(Debug)]
-#[must_use = "the sums are not there before it resolves"]
-pub struct Sums {
+#[must_use = "the checksums must be awaited"]
+pub struct ChecksumFuture {
     fence: Fence,
-    lists: Staging,
-    result: Lease,
+    scratch: StagingPool,
+    result: StagingBuffer,
     count: usize,
 }
 
-impl Sums {
-    /// Blocks this thread until they are there; `None` when `within` has passed before.
-    pub fn wait(&self, within: Duration) -> Result<Option<Vec<u64>>, CudaError> {
-        Ok(if self.fence.wait(within)? { Some(self.read()?) } else { None })
+impl ChecksumFuture {
+    /// Blocks until the checksums are ready. Returns `None` on timeout.
+    pub fn wait(&self, timeout: Duration) -> Result<Option<Vec<u64>>, CudaError> {
+        Ok(if self.fence.wait(timeout)? { Some(self.read()?) } else { None })
     }
 
     fn read(&self) -> Result<Vec<u64>, CudaError> {
         let mut bytes = vec![0; self.count * size_of::<u64>()];
-        self.lists.region().read(self.result.offset(), &mut bytes).ok_or(CudaError::OutOfBounds { page: 0 })?;
-        let (words, _) = bytes.as_chunks::<8>();
-        Ok(words.iter().map(|word| u64::from_ne_bytes(*word)).collect())
+        self.scratch.region().read(self.result.offset(), &mut bytes).ok_or(CudaError::OutOfBounds { page: 0 })?;
+        let (values, _) = bytes.as_chunks::<8>();
+        Ok(values.iter().map(|value| u64::from_ne_bytes(*value)).collect())
     }
 }
 
-impl Future for Sums {
+impl Future for ChecksumFuture {
     type Output = Result<Vec<u64>, CudaError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

@@ -1,5 +1,5 @@
-//! The kernels without a GPU: their source runs on the host, a thread after the other, and the compiled text is that of
-//! this source.
+//! Tests the kernels without a GPU by running their threads sequentially on the host, and checks
+//! that the PTX is up to date.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -7,8 +7,8 @@ use std::process::Command;
 
 use twox_hash::XxHash3_64;
 
-/// What the source needs of CUDA, and a program that hashes and copies pages of several sizes with it.
-const HOST: &str = r#"
+/// CUDA shims and a C++ harness that hashes and copies pages of the given sizes.
+const HOST_HARNESS: &str = r#"
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
@@ -50,27 +50,27 @@ int main(int count, char** sizes) {
 const SIZES: [usize; 12] = [256, 272, 512, 1008, 1024, 1040, 2048, 4096, 16_384, 16_400, 65_600, 1 << 20];
 
 #[test]
-fn kernels_copy_every_byte_and_hash_as_the_host_does() {
-    let folder = tempfile::tempdir().unwrap();
-    let (source, program) = (folder.path().join("host.cpp"), folder.path().join("host"));
-    fs::write(folder.path().join("pages.cu"), starling_cuda::SOURCE).unwrap();
-    fs::write(&source, HOST).unwrap();
-    let built = Command::new("c++").args(["-O1", "-w", "-o"]).arg(&program).arg(&source).output();
-    let built = built.expect("this test needs a C++ compiler; see docs/testing.md");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    let ran = Command::new(&program).args(SIZES.map(|size| size.to_string())).output().unwrap();
+fn kernels_match_host_copy_and_checksum() {
+    let dir = tempfile::tempdir().unwrap();
+    let (source, binary) = (dir.path().join("host.cpp"), dir.path().join("host"));
+    fs::write(dir.path().join("pages.cu"), starling_cuda::SOURCE).unwrap();
+    fs::write(&source, HOST_HARNESS).unwrap();
+    let build_output = Command::new("c++").args(["-O1", "-w", "-o"]).arg(&binary).arg(&source).output();
+    let build_output = build_output.expect("this test needs a C++ compiler; see docs/testing.md");
+    assert!(build_output.status.success(), "{}", String::from_utf8_lossy(&build_output.stderr));
+    let output = Command::new(&binary).args(SIZES.map(|size| size.to_string())).output().unwrap();
     let expected = SIZES.iter().fold(String::new(), |mut text, size| {
-        let bytes: Vec<u8> = (0..*size).map(|at| (at * 31 + (at >> 8) * 7 + 3) as u8).collect();
+        let bytes: Vec<u8> = (0..*size).map(|offset| (offset * 31 + (offset >> 8) * 7 + 3) as u8).collect();
         writeln!(text, "{size} {:016x} 1", XxHash3_64::oneshot(&bytes)).unwrap();
         text
     });
-    assert_eq!(String::from_utf8_lossy(&ran.stdout), expected);
+    assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
 }
 
 #[test]
-fn the_compiled_kernels_are_those_of_the_source() {
-    let sum = format!("// xxh3-64 of pages.cu: {:016x}\n", XxHash3_64::oneshot(starling_cuda::SOURCE.as_bytes()));
-    assert!(starling_cuda::PTX.starts_with(&sum), "compile pages.cu again: kv/cuda/README.md says how");
+fn ptx_is_up_to_date() {
+    let header = format!("// xxh3-64 of pages.cu: {:016x}\n", XxHash3_64::oneshot(starling_cuda::SOURCE.as_bytes()));
+    assert!(starling_cuda::PTX.starts_with(&header), "pages.ptx is stale; see kv/cuda/README.md to regenerate it");
     for kernel in [".entry copy_pages(", ".entry sum_pages("] {
         assert!(starling_cuda::PTX.contains(kernel), "{kernel}");
     }

@@ -1,10 +1,9 @@
-//! Bytes of an engine's KV event socket to events.
+//! Decodes the KV event messages of vLLM and SGLang.
 //!
-//! vLLM and SGLang publish the same three frames: topic, number of the message (u64, big-endian), and MessagePack
-//! `[timestamp, events, data-parallel rank]`. An event is a map with `type`, or an array that begins with it (SGLang, older
-//! vLLM). Format: `vllm/distributed/kv_events.py` and `sglang/srt/disaggregation/kv_events.py` of those projects. Called by
-//! whoever reads the socket; never keeps anything. Bounds: [`PAYLOAD_MAX`], [`BLOCK_TOKENS_MAX`]. Fields and kinds of events that are
-//! not known here are passed over.
+//! Both publish three frames: topic, sequence number (big-endian u64) and a MessagePack
+//! `[timestamp, events, data-parallel rank]`. An event is a map with a `type` key, or an array
+//! starting with the type (SGLang, older vLLM). Unknown fields and event types are ignored. See
+//! `vllm/distributed/kv_events.py` and `sglang/srt/disaggregation/kv_events.py`.
 
 use std::fmt;
 
@@ -18,136 +17,136 @@ use serde::de::Visitor;
 use starling_ids::TokenId;
 use twox_hash::XxHash3_128;
 
-use super::dynamic_value::Loose;
+use super::dynamic_value::DynamicValue;
 
-/// Bytes of one message; an engine's step stores far less.
-pub const PAYLOAD_MAX: usize = 16 << 20;
+/// Maximum payload size, far above what one engine step produces.
+pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
-/// Tokens of an engine's block.
-pub const BLOCK_TOKENS_MAX: usize = 4096;
+/// Maximum tokens per engine block.
+pub const MAX_BLOCK_SIZE: usize = 4096;
 
-/// An engine's own name of a block: a number of 64 bits, or, when it is bytes, their xxh3-128 with its highest bit set.
+/// An engine's block hash: a 64-bit integer, or the xxh3-128 of a byte string with the top bit set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EngineHash(pub u128);
 
 impl EngineHash {
-    fn of_bytes(bytes: &[u8]) -> Self {
+    fn from_bytes(bytes: &[u8]) -> Self {
         Self(XxHash3_128::oneshot(bytes) | 1 << 127)
     }
 }
 
-/// Blocks that became ready, each the child of the one before.
+/// A `BlockStored` event: a chain of newly cached blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBlocks {
-    /// The engine's names.
+    /// Engine block hashes, parent first.
     pub hashes: Vec<EngineHash>,
-    /// The block before the first one, `None` when that is a first block.
+    /// Parent of the first block; `None` at the start of a sequence.
     pub parent: Option<EngineHash>,
-    /// All their tokens: `hashes.len() * block_tokens`.
+    /// Token IDs, `hashes.len() * block_size` in total.
     pub tokens: Vec<TokenId>,
-    /// Tokens a block, 1 to [`BLOCK_TOKENS_MAX`].
-    pub block_tokens: usize,
-    /// The LoRA adapter they were computed with. `Err` when there is one that has no name.
-    pub adapter: Result<Option<String>, Unnameable>,
-    /// Tenant's cache salt, where the engine names it as such.
+    /// Tokens per block, from 1 to [`MAX_BLOCK_SIZE`].
+    pub block_size: usize,
+    /// LoRA adapter name, or `Err` if the engine reported only a numeric ID.
+    pub adapter: Result<Option<String>, UnnamedAdapter>,
+    /// The tenant's cache salt, if reported explicitly.
     pub salt: Option<String>,
-    /// What else went into the engine's name of a block, block by block: empty for none at all. A key that is no text is `None`.
-    pub extra: Vec<Vec<Option<String>>>,
-    /// Where they lie (`GPU`, `CPU`, …); `None` is the engine's own memory.
+    /// Additional hash inputs per block; may be empty. Non-string keys are `None`.
+    pub extra_keys: Vec<Vec<Option<String>>>,
+    /// Storage medium, such as `GPU` or `CPU`; `None` means device memory.
     pub medium: Option<String>,
-    /// Which group of layers, in engines whose layers keep their cache in several ways.
+    /// KV cache group index, for hybrid-attention models.
     pub group: Option<u32>,
-    /// The kind of that group: `full_attention`, `sliding_window`, ….
+    /// KV cache kind of the group, such as `full_attention` or `sliding_window`.
     pub kind: Option<String>,
 }
 
-/// Something of which an engine gives no name that another program could know.
+/// A LoRA adapter identified only by an engine-local ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Unnameable;
+pub struct UnnamedAdapter;
 
-/// Blocks that are gone.
+/// A `BlockRemoved` event.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RemovedBlocks {
-    /// The engine's names.
+    /// Engine hashes of the evicted blocks.
     pub hashes: Vec<EngineHash>,
-    /// From where.
+    /// Storage medium; `None` means device memory.
     pub medium: Option<String>,
-    /// Of which group of layers.
+    /// KV cache group index.
     pub group: Option<u32>,
 }
 
-/// One event.
+/// A KV event as published by an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineEvent {
-    /// Blocks became ready.
+    /// Blocks were cached.
     Stored(StoredBlocks),
-    /// Blocks are gone.
+    /// Blocks were evicted.
     Removed(RemovedBlocks),
-    /// All are gone.
+    /// The cache was cleared.
     Cleared,
-    /// A kind that is not known here.
+    /// An unknown event type.
     Other,
 }
 
-/// What one message says.
+/// The decoded payload of one message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineBatch {
-    /// In the order in which they happened.
+    /// Events in the order they occurred.
     pub events: Vec<EngineEvent>,
-    /// Data-parallel rank of the engine; 0 if it does not say.
+    /// The engine's data-parallel rank; 0 if absent.
     pub rank: u32,
 }
 
-/// Why a message cannot be used. The one who reads goes on as if it had been lost.
+/// An invalid KV event message. Subscribers treat it as lost.
 #[derive(Debug, thiserror::Error)]
-pub enum WireError {
-    /// Longer than anything an engine sends.
-    #[error("an event message of {0} bytes; at most {PAYLOAD_MAX} are read")]
+pub enum EventDecodeError {
+    /// The payload exceeds [`MAX_PAYLOAD_BYTES`].
+    #[error("KV event message of {0} bytes exceeds the limit of {MAX_PAYLOAD_BYTES}")]
     TooLong(usize),
-    /// Not what the format says.
-    #[error("an event message that does not follow the format: {0}")]
+    /// The payload does not match the schema.
+    #[error("malformed KV event message: {0}")]
     Malformed(#[from] rmp_serde::decode::Error),
-    /// As many tokens as blocks have is wrong.
-    #[error("block_size {block_tokens} and {blocks} block_hashes want {want} token_ids, there are {tokens}", want = block_tokens * blocks)]
-    Tokens {
-        /// Tokens a block.
-        block_tokens: usize,
-        /// Blocks.
+    /// The token count does not match the block count.
+    #[error("block_size {block_size} with {blocks} block_hashes requires {expected} token_ids, found {tokens}", expected = block_size * blocks)]
+    TokenCountMismatch {
+        /// Tokens per block.
+        block_size: usize,
+        /// Number of block hashes received.
         blocks: usize,
-        /// Tokens that came.
+        /// Number of token IDs received.
         tokens: usize,
     },
-    /// A block of no tokens, or of very many.
-    #[error("block_size {0}; 1 to {BLOCK_TOKENS_MAX} are read")]
-    BlockTokens(usize),
+    /// The block size is zero or above [`MAX_BLOCK_SIZE`].
+    #[error("block_size {0} must be between 1 and {MAX_BLOCK_SIZE}")]
+    InvalidBlockSize(usize),
 }
 
-/// The events of a message's third frame.
+/// Decodes a message's payload (its third frame).
 ///
 /// # Errors
-/// See [`WireError`].
-pub fn decode(payload: &[u8]) -> Result<EngineBatch, WireError> {
-    if payload.len() > PAYLOAD_MAX {
-        return Err(WireError::TooLong(payload.len()));
+/// Fails if the payload is oversized, malformed or inconsistent.
+pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
+    if payload.len() > MAX_PAYLOAD_BYTES {
+        return Err(EventDecodeError::TooLong(payload.len()));
     }
     let batch: EngineBatch = rmp_serde::from_slice(payload)?;
     for event in &batch.events {
         let EngineEvent::Stored(stored) = event else { continue };
-        let (block_tokens, blocks, tokens) = (stored.block_tokens, stored.hashes.len(), stored.tokens.len());
-        if !(1..=BLOCK_TOKENS_MAX).contains(&block_tokens) {
-            return Err(WireError::BlockTokens(block_tokens));
+        let (block_size, blocks, tokens) = (stored.block_size, stored.hashes.len(), stored.tokens.len());
+        if !(1..=MAX_BLOCK_SIZE).contains(&block_size) {
+            return Err(EventDecodeError::InvalidBlockSize(block_size));
         }
-        if tokens != block_tokens * blocks {
-            return Err(WireError::Tokens { block_tokens, blocks, tokens });
+        if tokens != block_size * blocks {
+            return Err(EventDecodeError::TokenCountMismatch { block_size, blocks, tokens });
         }
     }
     Ok(batch)
 }
 
 impl<'de> Deserialize<'de> for EngineBatch {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Batch;
-        impl<'de> Visitor<'de> for Batch {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct BatchVisitor;
+        impl<'de> Visitor<'de> for BatchVisitor {
             type Value = EngineBatch;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("[timestamp, events, rank], or a map of these")
@@ -171,12 +170,12 @@ impl<'de> Deserialize<'de> for EngineBatch {
                 Ok(batch)
             }
         }
-        from.deserialize_any(Batch)
+        deserializer.deserialize_any(BatchVisitor)
     }
 }
 
-/// The fields of an event, by their place behind the type in the array form.
-const STORED: [&str; 11] = [
+/// Field order after the type tag in the array encoding.
+const STORED_FIELDS: [&str; 11] = [
     "block_hashes",
     "parent_block_hash",
     "token_ids",
@@ -189,69 +188,69 @@ const STORED: [&str; 11] = [
     "kv_cache_spec_kind",
     "kv_cache_spec_sliding_window",
 ];
-const REMOVED: [&str; 3] = ["block_hashes", "medium", "group_idx"];
+const REMOVED_FIELDS: [&str; 3] = ["block_hashes", "medium", "group_idx"];
 
-/// All fields that any event may have, until its type is known: in the map form that may come last.
+/// Union of all event fields, buffered because `type` may come last in the map encoding.
 #[derive(Default)]
-struct Fields {
+struct EventFields {
     hashes: Vec<EngineHash>,
     parent: Option<EngineHash>,
     tokens: Vec<TokenId>,
-    block_tokens: usize,
+    block_size: usize,
     lora_id: Option<i64>,
-    lora: Loose,
+    lora: DynamicValue,
     salt: Option<String>,
-    extra: Loose,
+    extra_keys: DynamicValue,
     medium: Option<String>,
     group: Option<u32>,
     kind: Option<String>,
 }
 
-/// Where the next value is, in either form.
-trait Values<'de> {
+/// Yields the next field value from either encoding.
+trait ValueSource<'de> {
     type Error: serde::de::Error;
     fn value<T: Deserialize<'de> + Default>(&mut self) -> Result<T, Self::Error>;
 }
 
-struct InSeq<'a, A>(&'a mut A);
-struct InMap<'a, A>(&'a mut A);
+struct SeqSource<'a, A>(&'a mut A);
+struct MapSource<'a, A>(&'a mut A);
 
-impl<'de, A: SeqAccess<'de>> Values<'de> for InSeq<'_, A> {
+impl<'de, A: SeqAccess<'de>> ValueSource<'de> for SeqSource<'_, A> {
     type Error = A::Error;
     fn value<T: Deserialize<'de> + Default>(&mut self) -> Result<T, A::Error> {
         Ok(self.0.next_element()?.unwrap_or_default())
     }
 }
 
-impl<'de, A: MapAccess<'de>> Values<'de> for InMap<'_, A> {
+impl<'de, A: MapAccess<'de>> ValueSource<'de> for MapSource<'_, A> {
     type Error = A::Error;
     fn value<T: Deserialize<'de> + Default>(&mut self) -> Result<T, A::Error> {
         self.0.next_value()
     }
 }
 
-impl Fields {
-    fn read<'de, V: Values<'de>>(&mut self, name: &str, values: &mut V) -> Result<(), V::Error> {
+impl EventFields {
+    fn read<'de, V: ValueSource<'de>>(&mut self, name: &str, values: &mut V) -> Result<(), V::Error> {
         match name {
             "block_hashes" => self.hashes = values.value()?,
             "parent_block_hash" => self.parent = values.value()?,
             "token_ids" => self.tokens = values.value()?,
-            "block_size" => self.block_tokens = values.value()?,
+            "block_size" => self.block_size = values.value()?,
             "lora_id" => self.lora_id = values.value()?,
             "lora_name" => self.lora = values.value()?,
             "cache_salt" => self.salt = values.value()?,
-            "extra_keys" => self.extra = values.value()?,
+            "extra_keys" => self.extra_keys = values.value()?,
             "medium" => self.medium = values.value()?,
             "group_idx" => self.group = values.value()?,
             "kv_cache_spec_kind" => self.kind = values.value()?,
-            _ => drop(values.value::<Loose>()?),
+            _ => drop(values.value::<DynamicValue>()?),
         }
         Ok(())
     }
 
-    fn event(self, kind: &str) -> EngineEvent {
+    fn into_event(self, kind: &str) -> EngineEvent {
         match kind {
-            "BlockStored" => EngineEvent::Stored(self.stored()),
+            "BlockStored" => EngineEvent::Stored(self.into_stored()),
             "BlockRemoved" => {
                 EngineEvent::Removed(RemovedBlocks { hashes: self.hashes, medium: self.medium, group: self.group })
             }
@@ -260,21 +259,21 @@ impl Fields {
         }
     }
 
-    fn stored(self) -> StoredBlocks {
-        // SGLang has a map with the salt in the adapter's place.
-        let salt = self.salt.or_else(|| self.lora.get("cache_salt").and_then(Loose::text).map(str::to_owned));
-        let adapter = match (self.lora.text(), self.lora_id) {
+    fn into_stored(self) -> StoredBlocks {
+        // SGLang sends a map containing the salt at the position of `lora_name`.
+        let salt = self.salt.or_else(|| self.lora.get("cache_salt").and_then(DynamicValue::as_str).map(str::to_owned));
+        let adapter = match (self.lora.as_str(), self.lora_id) {
             (Some(name), _) => Ok(Some(name.to_owned())),
             (None, None | Some(0)) => Ok(None),
-            (None, Some(_)) => Err(Unnameable),
+            (None, Some(_)) => Err(UnnamedAdapter),
         };
-        let keys = |block: &Loose| block.items().iter().map(|key| key.text().map(str::to_owned)).collect();
+        let keys = |block: &DynamicValue| block.items().iter().map(|key| key.as_str().map(str::to_owned)).collect();
         StoredBlocks {
-            extra: self.extra.items().iter().map(keys).collect(),
+            extra_keys: self.extra_keys.items().iter().map(keys).collect(),
             hashes: self.hashes,
             parent: self.parent,
             tokens: self.tokens,
-            block_tokens: self.block_tokens,
+            block_size: self.block_size,
             adapter,
             salt,
             medium: self.medium,
@@ -285,9 +284,9 @@ impl Fields {
 }
 
 impl<'de> Deserialize<'de> for EngineEvent {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Event;
-        impl<'de> Visitor<'de> for Event {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct EventVisitor;
+        impl<'de> Visitor<'de> for EventVisitor {
             type Value = EngineEvent;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an event: a map with `type`, or an array that begins with it")
@@ -295,39 +294,39 @@ impl<'de> Deserialize<'de> for EngineEvent {
             fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<EngineEvent, A::Error> {
                 let kind: String = seq.next_element()?.ok_or_else(|| A::Error::missing_field("type"))?;
                 let names: &[&str] = match kind.as_str() {
-                    "BlockStored" => &STORED,
-                    "BlockRemoved" => &REMOVED,
+                    "BlockStored" => &STORED_FIELDS,
+                    "BlockRemoved" => &REMOVED_FIELDS,
                     _ => &[],
                 };
-                let mut fields = Fields::default();
+                let mut fields = EventFields::default();
                 for name in names {
-                    fields.read(name, &mut InSeq(&mut seq))?;
+                    fields.read(name, &mut SeqSource(&mut seq))?;
                 }
                 while seq.next_element::<IgnoredAny>()?.is_some() {}
-                Ok(fields.event(&kind))
+                Ok(fields.into_event(&kind))
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<EngineEvent, A::Error> {
-                let (mut kind, mut fields) = (None, Fields::default());
+                let (mut kind, mut fields) = (None, EventFields::default());
                 while let Some(name) = map.next_key::<String>()? {
                     match name.as_str() {
                         "type" => kind = Some(map.next_value::<String>()?),
-                        name => fields.read(name, &mut InMap(&mut map))?,
+                        name => fields.read(name, &mut MapSource(&mut map))?,
                     }
                 }
-                Ok(fields.event(&kind.ok_or_else(|| A::Error::missing_field("type"))?))
+                Ok(fields.into_event(&kind.ok_or_else(|| A::Error::missing_field("type"))?))
             }
         }
-        from.deserialize_any(Event)
+        deserializer.deserialize_any(EventVisitor)
     }
 }
 
 impl<'de> Deserialize<'de> for EngineHash {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Name;
-        impl Visitor<'_> for Name {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct HashVisitor;
+        impl Visitor<'_> for HashVisitor {
             type Value = EngineHash;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a block hash: a number of 64 bits, or bytes")
+                f.write_str("a block hash: a 64-bit integer or bytes")
             }
             fn visit_u64<E>(self, number: u64) -> Result<EngineHash, E> {
                 Ok(EngineHash(u128::from(number)))
@@ -336,12 +335,12 @@ impl<'de> Deserialize<'de> for EngineHash {
                 Ok(EngineHash(u128::from(number.cast_unsigned())))
             }
             fn visit_bytes<E>(self, bytes: &[u8]) -> Result<EngineHash, E> {
-                Ok(EngineHash::of_bytes(bytes))
+                Ok(EngineHash::from_bytes(bytes))
             }
             fn visit_str<E>(self, text: &str) -> Result<EngineHash, E> {
-                Ok(EngineHash::of_bytes(text.as_bytes()))
+                Ok(EngineHash::from_bytes(text.as_bytes()))
             }
         }
-        from.deserialize_any(Name)
+        deserializer.deserialize_any(HashVisitor)
     }
 }

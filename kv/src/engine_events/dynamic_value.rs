@@ -1,4 +1,4 @@
-//! A value whose form differs between engines and their versions: read whole, asked afterwards.
+//! A dynamically typed value for event fields whose schema varies by engine and version.
 
 use std::fmt;
 
@@ -8,89 +8,83 @@ use serde::de::MapAccess;
 use serde::de::SeqAccess;
 use serde::de::Visitor;
 
-/// Texts, lists and maps with text keys as they are; anything else is [`Loose::Other`].
+/// Preserves strings, lists and string-keyed maps, and discards other values.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) enum Loose {
-    /// Nothing.
+pub(super) enum DynamicValue {
     #[default]
     Nil,
-    /// A text.
     Text(String),
-    /// A list.
-    List(Vec<Loose>),
-    /// A map.
-    Map(Vec<(String, Loose)>),
-    /// A number, bytes, a truth value.
+    List(Vec<DynamicValue>),
+    Map(Vec<(String, DynamicValue)>),
+    /// A number, byte string or boolean.
     Other,
 }
 
-impl Loose {
-    /// The text, if it is one.
-    pub(super) fn text(&self) -> Option<&str> {
+impl DynamicValue {
+    pub(super) fn as_str(&self) -> Option<&str> {
         if let Self::Text(text) = self { Some(text) } else { None }
     }
 
-    /// The members, if it is a list.
+    /// Returns the list's elements, or an empty slice for any other value.
     pub(super) fn items(&self) -> &[Self] {
         if let Self::List(items) = self { items } else { &[] }
     }
 
-    /// The value of a key, if it is a map that has it.
     pub(super) fn get(&self, key: &str) -> Option<&Self> {
         let Self::Map(pairs) = self else { return None };
         pairs.iter().find_map(|(name, value)| (name == key).then_some(value))
     }
 }
 
-impl<'de> Deserialize<'de> for Loose {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Any;
-        impl<'de> Visitor<'de> for Any {
-            type Value = Loose;
+impl<'de> Deserialize<'de> for DynamicValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ValueVisitor;
+        impl<'de> Visitor<'de> for ValueVisitor {
+            type Value = DynamicValue;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("anything")
             }
-            fn visit_unit<E>(self) -> Result<Loose, E> {
-                Ok(Loose::Nil)
+            fn visit_unit<E>(self) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Nil)
             }
-            fn visit_none<E>(self) -> Result<Loose, E> {
-                Ok(Loose::Nil)
+            fn visit_none<E>(self) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Nil)
             }
-            fn visit_str<E>(self, text: &str) -> Result<Loose, E> {
-                Ok(Loose::Text(text.to_owned()))
+            fn visit_str<E>(self, text: &str) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Text(text.to_owned()))
             }
-            fn visit_bool<E>(self, _: bool) -> Result<Loose, E> {
-                Ok(Loose::Other)
+            fn visit_bool<E>(self, _: bool) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Other)
             }
-            fn visit_u64<E>(self, _: u64) -> Result<Loose, E> {
-                Ok(Loose::Other)
+            fn visit_u64<E>(self, _: u64) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Other)
             }
-            fn visit_i64<E>(self, _: i64) -> Result<Loose, E> {
-                Ok(Loose::Other)
+            fn visit_i64<E>(self, _: i64) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Other)
             }
-            fn visit_f64<E>(self, _: f64) -> Result<Loose, E> {
-                Ok(Loose::Other)
+            fn visit_f64<E>(self, _: f64) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Other)
             }
-            fn visit_bytes<E>(self, _: &[u8]) -> Result<Loose, E> {
-                Ok(Loose::Other)
+            fn visit_bytes<E>(self, _: &[u8]) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Other)
             }
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Loose, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<DynamicValue, A::Error> {
                 let mut items = Vec::new();
                 while let Some(item) = seq.next_element()? {
                     items.push(item);
                 }
-                Ok(Loose::List(items))
+                Ok(DynamicValue::List(items))
             }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Loose, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<DynamicValue, A::Error> {
                 let mut pairs = Vec::new();
-                while let Some((key, value)) = map.next_entry::<Loose, Loose>()? {
-                    if let Loose::Text(name) = key {
+                while let Some((key, value)) = map.next_entry::<DynamicValue, DynamicValue>()? {
+                    if let DynamicValue::Text(name) = key {
                         pairs.push((name, value));
                     }
                 }
-                Ok(Loose::Map(pairs))
+                Ok(DynamicValue::Map(pairs))
             }
         }
-        from.deserialize_any(Any)
+        deserializer.deserialize_any(ValueVisitor)
     }
 }

@@ -1,4 +1,4 @@
-//! How far a sequence has come in our blocks, and the events that say so.
+//! Incrementally rehashes engine tokens into router blocks and batches them into store events.
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
@@ -8,77 +8,77 @@ use crate::hash::HashSeed;
 use crate::hash::block_hash;
 use crate::tier::Tier;
 
-/// What a block's hash goes on from.
+/// The value that the next block hash chains from.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Before {
-    /// Nothing full yet: the seed of the sequence.
+pub(super) enum ChainParent {
+    /// The sequence has no full block yet.
     Seed(HashSeed),
-    /// Our last full block.
+    /// The last full router block.
     Block(BlockHash),
 }
 
-impl Before {
+impl ChainParent {
     pub(super) fn block(self) -> Option<BlockHash> {
         if let Self::Block(hash) = self { Some(hash) } else { None }
     }
 
-    fn then(self, tokens: &[TokenId]) -> BlockHash {
+    fn hash_child(self, tokens: &[TokenId]) -> BlockHash {
         match self {
             Self::Seed(seed) => block_hash(seed, None, tokens),
-            // With a parent the seed has no part in it.
+            // The seed is ignored when there is a parent.
             Self::Block(parent) => block_hash(HashSeed(0), Some(parent), tokens),
         }
     }
 }
 
-/// How far a sequence has come: our last full block, and the tokens after it.
+/// Hashing state of a sequence: the last full router block and the tokens after it.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
-    pub(super) before: Before,
+pub(super) struct ChainCursor {
+    pub(super) parent: ChainParent,
     pub(super) tail: Box<[TokenId]>,
 }
 
-/// Our blocks on their way into one event.
-pub(super) struct Chain {
+/// Coalesces consecutive router blocks into one store event.
+pub(super) struct StoredEventBuilder {
     pub(super) tier: Tier,
     parent: Option<BlockHash>,
     blocks: Vec<BlockHash>,
 }
 
-impl Chain {
+impl StoredEventBuilder {
     pub(super) fn new(tier: Tier) -> Self {
         Self { tier, parent: None, blocks: Vec::new() }
     }
 
-    pub(super) fn push(&mut self, parent: Option<BlockHash>, name: BlockHash, out: &mut Vec<KvEvent>) {
+    pub(super) fn push(&mut self, parent: Option<BlockHash>, hash: BlockHash, out: &mut Vec<KvEvent>) {
         if self.blocks.last().copied() != parent || self.blocks.is_empty() {
-            self.end(out);
+            self.flush(out);
             self.parent = parent;
         }
-        self.blocks.push(name);
+        self.blocks.push(hash);
     }
 
-    pub(super) fn end(&mut self, out: &mut Vec<KvEvent>) {
+    pub(super) fn flush(&mut self, out: &mut Vec<KvEvent>) {
         let (parent, blocks) = (self.parent, std::mem::take(&mut self.blocks));
         if !blocks.is_empty() {
             out.push(match self.tier {
                 Tier::Device => KvEvent::Stored { parent, blocks },
-                tier => KvEvent::StoredBelow { tier, parent, blocks },
+                tier => KvEvent::OffloadStored { tier, parent, blocks },
             });
         }
     }
 }
 
-/// Our blocks that become full with `tokens`, and where the sequence is then.
-pub(super) fn grow(place: Place, tokens: &[TokenId], block_tokens: usize) -> (Box<[BlockHash]>, Place) {
-    let all = [&place.tail, tokens].concat();
-    let (mut before, mut names) = (place.before, Vec::with_capacity(all.len() / block_tokens));
-    let full = all.chunks_exact(block_tokens);
-    let tail = full.remainder().into();
-    for block in full {
-        let name = before.then(block);
-        names.push(name);
-        before = Before::Block(name);
+/// Appends `tokens` and returns the hashes of the completed blocks with the new cursor.
+pub(super) fn advance_cursor(cursor: ChainCursor, tokens: &[TokenId], block_size: usize) -> (Box<[BlockHash]>, ChainCursor) {
+    let pending = [&cursor.tail, tokens].concat();
+    let (mut parent, mut hashes) = (cursor.parent, Vec::with_capacity(pending.len() / block_size));
+    let full_blocks = pending.chunks_exact(block_size);
+    let tail = full_blocks.remainder().into();
+    for block in full_blocks {
+        let hash = parent.hash_child(block);
+        hashes.push(hash);
+        parent = ChainParent::Block(hash);
     }
-    (names.into(), Place { before, tail })
+    (hashes.into(), ChainCursor { parent, tail })
 }

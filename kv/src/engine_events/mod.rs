@@ -1,11 +1,13 @@
-//! An engine's own names of blocks to ours, once, in the worker: what leaves a worker speaks one language.
+//! Translates the KV events of a remote engine (vLLM, SGLang) to Starling's block hashes.
 //!
-//! Engines name a block by a hash of their own (vLLM: Python's hash, or SHA-256; SGLang likewise, by its page). With each stored
-//! block comes its parent and its tokens, from which [`Adapter`] makes the hash that a router computes for a prompt. Their blocks may
-//! be larger than ours (one gives several) or smaller (several give one, which counts while all of them are there). Called by a
-//! worker that fronts such an engine, through [`Feed`], which puts messages in order. Never: announces a block under a name that
-//! other content could have; what cannot be named (media, an adapter without a name) is left out and counted, as are its children.
-//! Bounds: `blocks_max` engine blocks, beyond which new ones are left out and counted.
+//! Engines identify blocks by their own hashes. A store event also carries the parent and tokens,
+//! from which [`EventTranslator`] recomputes the hash that the router derives from a prompt. One
+//! engine block may span several router blocks, or the reverse, in which case the router block is
+//! cached only while all its parts are. [`EventSequencer`] orders the incoming messages.
+//!
+//! Blocks with unknown hash inputs (multimodal data, an unnamed LoRA adapter) are skipped along
+//! with their descendants, so a published hash never aliases other content. At most `max_blocks`
+//! engine blocks are tracked.
 
 mod hash_chain;
 mod sequencer;
@@ -18,354 +20,353 @@ use std::collections::HashMap;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 
-use hash_chain::Before;
-use hash_chain::Chain;
-use hash_chain::Place;
-use hash_chain::grow;
-pub use sequencer::Arrival;
-pub use sequencer::Feed;
-pub use sequencer::HELD_MESSAGES_MAX;
-pub use sequencer::Step;
-pub use decode::BLOCK_TOKENS_MAX;
+use hash_chain::ChainParent;
+use hash_chain::StoredEventBuilder;
+use hash_chain::ChainCursor;
+use hash_chain::advance_cursor;
+pub use sequencer::MessageSource;
+pub use sequencer::EventSequencer;
+pub use sequencer::MAX_BUFFERED_MESSAGES;
+pub use sequencer::SequencerOutput;
+pub use decode::MAX_BLOCK_SIZE;
 pub use decode::EngineBatch;
 pub use decode::EngineEvent;
 pub use decode::EngineHash;
-pub use decode::PAYLOAD_MAX;
+pub use decode::MAX_PAYLOAD_BYTES;
 pub use decode::RemovedBlocks;
 pub use decode::StoredBlocks;
-pub use decode::Unnameable;
-pub use decode::WireError;
+pub use decode::UnnamedAdapter;
+pub use decode::EventDecodeError;
 pub use decode::decode;
-use fields::is_named;
-use fields::salt;
-use fields::tier;
+use fields::is_hashable;
+use fields::cache_salt;
+use fields::tier_for_medium;
 use crate::events::KvEvent;
-use crate::hash::HashKeyed;
+use crate::hash::BuildFoldHasher;
 use crate::hash::HashSeed;
 use crate::tier::Tier;
 
-/// Tiers in [`Tier::ALL`].
-const TIERS: usize = Tier::ALL.len();
+const NUM_TIERS: usize = Tier::ALL.len();
 
-/// The kinds of cache in which a block stands for all that was before it. Others forget (sliding windows, Mamba states).
-const WHOLE: [&str; 3] = ["full_attention", "mla_attention", "sink_full_attention"];
+/// KV cache kinds that retain the full prefix, unlike sliding windows and Mamba states.
+const FULL_ATTENTION_KINDS: [&str; 3] = ["full_attention", "mla_attention", "sink_full_attention"];
 
-/// What was left out, and why.
+/// Cumulative counts of skipped blocks and events, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LeftOut {
-    /// Blocks whose name depends on something that is not told: media, prompt embeddings, an adapter known by number only.
-    pub unnamed: u64,
-    /// Blocks whose parent is not known: it was left out, or its event was lost.
+pub struct SkipCounts {
+    /// Blocks with unknown hash inputs: multimodal data, prompt embeddings or an unnamed adapter.
+    pub unhashable: u64,
+    /// Blocks whose parent was skipped or never received.
     pub orphans: u64,
-    /// Blocks of a group of layers that forgets, or of a second group.
-    pub groups: u64,
-    /// Blocks in a place that is not this engine's (`EXTERNAL` and the like).
-    pub places: u64,
-    /// Blocks beyond the bound.
-    pub over: u64,
-    /// Events of a kind that is not known here.
-    pub kinds: u64,
+    /// Blocks outside the first full-attention KV cache group.
+    pub ignored_group: u64,
+    /// Blocks on a medium that maps to no tier, such as `EXTERNAL`.
+    pub unknown_medium: u64,
+    /// Blocks received while `max_blocks` were already tracked.
+    pub over_limit: u64,
+    /// Events of an unknown type.
+    pub unknown_events: u64,
 }
 
-/// The engine's blocks cannot be told in ours.
+/// Neither the engine's nor the router's block size is a multiple of the other.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the engine's blocks have {theirs} tokens and the model's have {ours}: one must be a multiple of the other (vLLM: --block-size, SGLang: --page-size)"
+    "engine block size {engine_block_size} is incompatible with model block size {router_block_size}: one must be a multiple of the other (vLLM: --block-size, SGLang: --page-size)"
 )]
-pub struct BlockTokensDiffer {
-    /// Tokens of the engine's block.
-    pub theirs: usize,
-    /// Tokens of ours.
-    pub ours: usize,
+pub struct BlockSizeMismatch {
+    /// Tokens per engine block.
+    pub engine_block_size: usize,
+    /// Tokens per router block.
+    pub router_block_size: usize,
 }
 
-/// One block of the engine.
 #[derive(Debug)]
-struct Known {
+struct EngineBlock {
     parent: Option<EngineHash>,
-    /// At this block's end.
-    end: Place,
-    /// Our blocks that become full with this one.
-    names: Box<[BlockHash]>,
-    /// Our blocks that became full with a later one and have tokens of this one.
-    covers: Vec<BlockHash>,
-    /// How often the engine said that it stored it, by tier: it may hold one twice.
-    holds: [u32; TIERS],
-    /// On which tiers it counts as a holder of its names.
-    told: [bool; TIERS],
+    /// Hashing state after this block's last token.
+    end: ChainCursor,
+    /// Router blocks that end in this block.
+    completed_hashes: Box<[BlockHash]>,
+    /// Router blocks that overlap this block but end in a later one.
+    partial_hashes: Vec<BlockHash>,
+    /// Copies per tier. An engine may store the same block more than once.
+    ref_counts: [u32; NUM_TIERS],
+    /// Per tier, whether this block holds a reference on its `completed_hashes`.
+    published: [bool; NUM_TIERS],
 }
 
-/// See the module.
+/// Converts [`EngineEvent`]s to [`KvEvent`]s.
 #[derive(Debug)]
-pub struct Adapter {
+pub struct EventTranslator {
     seed: HashSeed,
-    /// The seed that a salt names, where salts are names of seeds.
-    salts: Option<fn(&str) -> Option<HashSeed>>,
-    block_tokens: usize,
-    blocks_max: usize,
-    /// The one group of layers that is read, once it is known.
+    /// Maps a cache salt to the seed it encodes.
+    salt_resolver: Option<fn(&str) -> Option<HashSeed>>,
+    block_size: usize,
+    max_blocks: usize,
+    /// The tracked KV cache group, set by the first eligible event.
     group: Option<u32>,
-    known: HashMap<EngineHash, Known>,
-    /// Our blocks, and how many of the engine's hold them, by tier: larger ones that begin alike share some. What has a holder has
-    /// been announced and not taken back.
-    present: HashMap<BlockHash, [u32; TIERS], HashKeyed>,
-    left_out: LeftOut,
+    engine_blocks: HashMap<EngineHash, EngineBlock>,
+    /// Per-tier reference counts of published router blocks. Larger engine blocks with a common
+    /// prefix share router blocks.
+    router_blocks: HashMap<BlockHash, [u32; NUM_TIERS], BuildFoldHasher>,
+    skipped: SkipCounts,
 }
 
-impl Adapter {
-    /// Nothing known yet. `seed` is the model's own, `block_tokens` what its card says, `blocks_max` bounds the engine blocks kept.
+impl EventTranslator {
+    /// Creates a translator for a model's `seed` and `block_size` that tracks at most `max_blocks`
+    /// engine blocks.
     #[must_use]
-    pub fn new(seed: HashSeed, block_tokens: usize, blocks_max: usize) -> Self {
+    pub fn new(seed: HashSeed, block_size: usize, max_blocks: usize) -> Self {
         Self {
             seed,
-            salts: None,
-            block_tokens: block_tokens.max(1),
-            blocks_max,
+            salt_resolver: None,
+            block_size: block_size.max(1),
+            max_blocks,
             group: None,
-            known: HashMap::new(),
-            present: HashMap::default(),
-            left_out: LeftOut::default(),
+            engine_blocks: HashMap::new(),
+            router_blocks: HashMap::default(),
+            skipped: SkipCounts::default(),
         }
     }
 
-    /// Takes salts for names of seeds: whoever asks the engine gave it such ones. Blocks with another salt are left out, since
-    /// nobody else's prompt should find them.
+    /// Interprets cache salts as encoded seeds. Blocks whose salt does not resolve are skipped, so
+    /// other tenants' prompts cannot match them.
     #[must_use]
-    pub fn salted_by(mut self, seed_of: fn(&str) -> Option<HashSeed>) -> Self {
-        self.salts = Some(seed_of);
+    pub fn with_salt_resolver(mut self, resolve_salt: fn(&str) -> Option<HashSeed>) -> Self {
+        self.salt_resolver = Some(resolve_salt);
         self
     }
 
-    /// What was left out since the beginning.
+    /// Returns the cumulative skip counts.
     #[must_use]
-    pub fn left_out(&self) -> LeftOut {
-        self.left_out
+    pub fn skipped(&self) -> SkipCounts {
+        self.skipped
     }
 
-    /// Our blocks on a tier, in no order.
+    /// Iterates over the router blocks cached on `tier`, in arbitrary order.
     pub fn blocks(&self, tier: Tier) -> impl Iterator<Item = BlockHash> + '_ {
-        self.present.iter().filter(move |(_, on)| on[tier as usize] > 0).map(|(hash, _)| *hash)
+        self.router_blocks.iter().filter(move |(_, counts)| counts[tier as usize] > 0).map(|(hash, _)| *hash)
     }
 
-    /// One event in our words, appended to `out`.
+    /// Translates `event` and appends the result to `out`.
     ///
     /// # Errors
-    /// The sizes of blocks do not fit; nothing changed.
-    pub fn apply(&mut self, event: &EngineEvent, out: &mut Vec<KvEvent>) -> Result<(), BlockTokensDiffer> {
+    /// Fails without changing state if the block sizes are incompatible.
+    pub fn apply(&mut self, event: &EngineEvent, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
         match event {
-            EngineEvent::Stored(stored) => self.stored(stored, out)?,
-            EngineEvent::Removed(removed) => self.removed(removed, out),
+            EngineEvent::Stored(stored) => self.apply_stored(stored, out)?,
+            EngineEvent::Removed(removed) => self.apply_removed(removed, out),
             EngineEvent::Cleared => self.clear(out),
-            EngineEvent::Other => self.left_out.kinds += 1,
+            EngineEvent::Other => self.skipped.unknown_events += 1,
         }
         Ok(())
     }
 
-    /// Forgets everything: the engine cleared its cache, or nobody knows what it has.
+    /// Drops all tracked blocks and emits a clear event for each non-empty tier.
     pub fn clear(&mut self, out: &mut Vec<KvEvent>) {
         for tier in Tier::ALL {
-            if self.present.values().any(|on| on[tier as usize] > 0) {
-                out.push(if tier == Tier::Device { KvEvent::Cleared } else { KvEvent::ClearedBelow { tier } });
+            if self.router_blocks.values().any(|counts| counts[tier as usize] > 0) {
+                out.push(if tier == Tier::Device { KvEvent::Cleared } else { KvEvent::OffloadCleared { tier } });
             }
         }
-        self.known.clear();
-        self.present.clear();
+        self.engine_blocks.clear();
+        self.router_blocks.clear();
     }
 
-    fn stored(&mut self, stored: &StoredBlocks, out: &mut Vec<KvEvent>) -> Result<(), BlockTokensDiffer> {
-        let (theirs, ours) = (stored.block_tokens, self.block_tokens);
-        if theirs == 0 || (theirs % ours != 0 && ours % theirs != 0) {
-            return Err(BlockTokensDiffer { theirs, ours });
+    fn apply_stored(&mut self, apply_stored: &StoredBlocks, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
+        let (engine_block_size, router_block_size) = (apply_stored.block_size, self.block_size);
+        if engine_block_size == 0 || (engine_block_size % router_block_size != 0 && router_block_size % engine_block_size != 0) {
+            return Err(BlockSizeMismatch { engine_block_size, router_block_size });
         }
-        let count = stored.hashes.len() as u64;
-        if !self.reads(stored.group, stored.kind.as_deref()) {
-            self.left_out.groups += count;
+        let count = apply_stored.hashes.len() as u64;
+        if !self.tracks_group(apply_stored.group, apply_stored.kind.as_deref()) {
+            self.skipped.ignored_group += count;
             return Ok(());
         }
-        let Some(tier) = tier(stored.medium.as_deref()) else {
-            self.left_out.places += count;
+        let Some(tier) = tier_for_medium(apply_stored.medium.as_deref()) else {
+            self.skipped.unknown_medium += count;
             return Ok(());
         };
-        let Some(mut place) = self.beginning(stored) else { return Ok(()) };
-        let (mut parent, mut chain) = (stored.parent, Chain::new(tier));
-        for (at, (hash, tokens)) in stored.hashes.iter().zip(stored.tokens.chunks_exact(theirs)).enumerate() {
-            let left = count - at as u64;
-            if !is_named(stored, at) {
-                self.left_out.unnamed += left;
+        let Some(mut cursor) = self.start_cursor(apply_stored) else { return Ok(()) };
+        let (mut parent, mut chain) = (apply_stored.parent, StoredEventBuilder::new(tier));
+        for (index, (hash, tokens)) in apply_stored.hashes.iter().zip(apply_stored.tokens.chunks_exact(engine_block_size)).enumerate() {
+            let remaining = count - index as u64;
+            if !is_hashable(apply_stored, index) {
+                self.skipped.unhashable += remaining;
                 break;
             }
-            if !self.known.contains_key(hash) && self.known.len() >= self.blocks_max {
-                self.left_out.over += left;
+            if !self.engine_blocks.contains_key(hash) && self.engine_blocks.len() >= self.max_blocks {
+                self.skipped.over_limit += remaining;
                 break;
             }
-            let before = place.before;
-            place = self.store(*hash, parent, tokens, tier, place);
-            self.announce(hash, before, tokens.len(), &mut chain, out);
+            let chain_parent = cursor.parent;
+            cursor = self.store(*hash, parent, tokens, tier, cursor);
+            self.publish(hash, chain_parent, tokens.len(), &mut chain, out);
             parent = Some(*hash);
         }
-        chain.end(out);
+        chain.flush(out);
         Ok(())
     }
 
-    /// Whether blocks of this group of layers stand for the whole prefix, and are the ones that are followed.
-    fn reads(&mut self, group: Option<u32>, kind: Option<&str>) -> bool {
-        if kind.is_some_and(|kind| !WHOLE.contains(&kind)) {
+    /// Returns whether events of this KV cache group apply. The first full-attention group wins.
+    fn tracks_group(&mut self, group: Option<u32>, kind: Option<&str>) -> bool {
+        if kind.is_some_and(|kind| !FULL_ATTENTION_KINDS.contains(&kind)) {
             return false;
         }
         let Some(group) = group else { return true };
         *self.group.get_or_insert(group) == group
     }
 
-    /// Where the chain of an event begins; counts what is left out because there is no such place.
-    fn beginning(&mut self, stored: &StoredBlocks) -> Option<Place> {
+    /// Returns the hashing state before the event's first block, or counts the blocks as skipped.
+    fn start_cursor(&mut self, stored: &StoredBlocks) -> Option<ChainCursor> {
         let count = stored.hashes.len() as u64;
         if let Some(parent) = stored.parent {
-            let known = self.known.get(&parent);
-            self.left_out.orphans += if known.is_none() { count } else { 0 };
-            return known.map(|known| known.end.clone());
+            let block = self.engine_blocks.get(&parent);
+            self.skipped.orphans += if block.is_none() { count } else { 0 };
+            return block.map(|block| block.end.clone());
         }
         let Ok(adapter) = &stored.adapter else {
-            self.left_out.unnamed += count;
+            self.skipped.unhashable += count;
             return None;
         };
-        let seed = match (self.salts, salt(stored)) {
-            (Some(seed_of), Some(salt)) => seed_of(salt).filter(|_| adapter.is_none()),
+        let seed = match (self.salt_resolver, cache_salt(stored)) {
+            (Some(resolve_salt), Some(salt)) => resolve_salt(salt).filter(|_| adapter.is_none()),
             (_, salt) => Some(self.seed.scoped(adapter.as_deref(), salt)),
         };
         let Some(seed) = seed else {
-            self.left_out.unnamed += count;
+            self.skipped.unhashable += count;
             return None;
         };
-        Some(Place { before: Before::Seed(seed), tail: Box::default() })
+        Some(ChainCursor { parent: ChainParent::Seed(seed), tail: Box::default() })
     }
 
-    /// Remembers that a block is on a tier, and says where its chain has come to.
+    /// Records an engine block on `tier` and returns the hashing state after it.
     fn store(
         &mut self,
         hash: EngineHash,
         parent: Option<EngineHash>,
         tokens: &[TokenId],
-        tier: Tier, place: Place,
-    ) -> Place {
-        if let Some(known) = self.known.get_mut(&hash) {
-            known.holds[tier as usize] = known.holds[tier as usize].saturating_add(1);
-            return known.end.clone();
+        tier: Tier, cursor: ChainCursor,
+    ) -> ChainCursor {
+        if let Some(block) = self.engine_blocks.get_mut(&hash) {
+            block.ref_counts[tier as usize] = block.ref_counts[tier as usize].saturating_add(1);
+            return block.end.clone();
         }
-        let (names, end) = grow(place, tokens, self.block_tokens);
-        for name in &names {
-            self.cover(parent, *name, tokens.len());
+        let (completed_hashes, end) = advance_cursor(cursor, tokens, self.block_size);
+        for router_hash in &completed_hashes {
+            self.link_partial_blocks(parent, *router_hash, tokens.len());
         }
-        let mut holds = [0; TIERS];
-        holds[tier as usize] = 1;
-        self.known
-            .insert(hash, Known { parent, end: end.clone(), names, covers: Vec::new(), holds, told: [false; TIERS] });
+        let mut ref_counts = [0; NUM_TIERS];
+        ref_counts[tier as usize] = 1;
+        self.engine_blocks
+            .insert(hash, EngineBlock { parent, end: end.clone(), completed_hashes, partial_hashes: Vec::new(), ref_counts, published: [false; NUM_TIERS] });
         end
     }
 
-    /// Tells the engine's blocks before one that `name` has tokens of theirs, too.
-    fn cover(&mut self, mut parent: Option<EngineHash>, name: BlockHash, theirs: usize) {
-        for _ in 1..self.block_tokens / theirs {
-            let Some(known) = parent.and_then(|hash| self.known.get_mut(&hash)) else { return };
-            known.covers.push(name);
-            parent = known.parent;
+    /// Records `router_hash` in the earlier engine blocks that it overlaps.
+    fn link_partial_blocks(&mut self, mut parent: Option<EngineHash>, router_hash: BlockHash, engine_block_size: usize) {
+        for _ in 1..self.block_size / engine_block_size {
+            let Some(block) = parent.and_then(|hash| self.engine_blocks.get_mut(&hash)) else { return };
+            block.partial_hashes.push(router_hash);
+            parent = block.parent;
         }
     }
 
-    /// Puts on the chain what is whole on its tier with this block, and was not before.
-    fn announce(
+    /// Appends to `chain` the router blocks that this engine block newly completes on the tier.
+    fn publish(
         &mut self,
         hash: &EngineHash,
-        before: Before, theirs: usize,
-        chain: &mut Chain,
+        chain_parent: ChainParent, engine_block_size: usize,
+        chain: &mut StoredEventBuilder,
         out: &mut Vec<KvEvent>,
     ) {
-        if !self.is_whole(hash, chain.tier, theirs) {
+        if !self.is_complete(hash, chain.tier, engine_block_size) {
             return;
         }
-        let Some(known) = self.known.get_mut(hash) else { return };
-        let counted = std::mem::replace(&mut known.told[chain.tier as usize], true);
-        let mut parent = before.block();
-        for name in &known.names {
-            let holders = &mut self.present.entry(*name).or_default()[chain.tier as usize];
-            if *holders == 0 {
-                chain.push(parent, *name, out);
+        let Some(block) = self.engine_blocks.get_mut(hash) else { return };
+        let counted = std::mem::replace(&mut block.published[chain.tier as usize], true);
+        let mut parent = chain_parent.block();
+        for router_hash in &block.completed_hashes {
+            let ref_count = &mut self.router_blocks.entry(*router_hash).or_default()[chain.tier as usize];
+            if *ref_count == 0 {
+                chain.push(parent, *router_hash, out);
             }
-            // One whose parts went and came again was counted, and has no holder.
-            if !counted || *holders == 0 {
-                *holders += 1;
+            // If an earlier part was removed and stored again, the count is zero despite `counted`.
+            if !counted || *ref_count == 0 {
+                *ref_count += 1;
             }
-            parent = Some(*name);
+            parent = Some(*router_hash);
         }
     }
 
-    /// Whether all engine blocks that our last block before this one's end is made of are on the tier.
-    fn is_whole(&self, hash: &EngineHash, tier: Tier, theirs: usize) -> bool {
+    /// Returns whether every part of the router block ending in `hash` is on `tier`.
+    fn is_complete(&self, hash: &EngineHash, tier: Tier, engine_block_size: usize) -> bool {
         let mut next = Some(*hash);
-        for _ in 0..(self.block_tokens / theirs).max(1) {
-            let Some(known) = next.and_then(|hash| self.known.get(&hash)) else { return false };
-            if known.holds[tier as usize] == 0 {
+        for _ in 0..(self.block_size / engine_block_size).max(1) {
+            let Some(block) = next.and_then(|hash| self.engine_blocks.get(&hash)) else { return false };
+            if block.ref_counts[tier as usize] == 0 {
                 return false;
             }
-            next = known.parent;
+            next = block.parent;
         }
         true
     }
 
-    fn removed(&mut self, removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
-        let count = removed.hashes.len() as u64;
-        if removed.group.is_some_and(|group| self.group.is_some_and(|read| read != group)) {
-            self.left_out.groups += count;
+    fn apply_removed(&mut self, apply_removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
+        let count = apply_removed.hashes.len() as u64;
+        if apply_removed.group.is_some_and(|group| self.group.is_some_and(|tracked| tracked != group)) {
+            self.skipped.ignored_group += count;
             return;
         }
-        let Some(tier) = tier(removed.medium.as_deref()) else {
-            self.left_out.places += count;
+        let Some(tier) = tier_for_medium(apply_removed.medium.as_deref()) else {
+            self.skipped.unknown_medium += count;
             return;
         };
         let mut blocks = Vec::new();
-        for hash in &removed.hashes {
-            let Some(known) = self.known.get_mut(hash) else { continue };
-            let holds = &mut known.holds[tier as usize];
-            *holds = holds.saturating_sub(1);
-            if *holds > 0 {
+        for hash in &apply_removed.hashes {
+            let Some(block) = self.engine_blocks.get_mut(hash) else { continue };
+            let ref_count = &mut block.ref_counts[tier as usize];
+            *ref_count = ref_count.saturating_sub(1);
+            if *ref_count > 0 {
                 continue;
             }
-            // Without this part a block of ours is not whole, whoever holds the rest.
-            for name in &known.covers {
-                blocks.extend(take_back(&mut self.present, *name, tier, u32::MAX));
+            // Losing any part invalidates a router block, regardless of its reference count.
+            for router_hash in &block.partial_hashes {
+                blocks.extend(release_refs(&mut self.router_blocks, *router_hash, tier, u32::MAX));
             }
-            if std::mem::take(&mut known.told[tier as usize]) {
-                for name in &known.names {
-                    blocks.extend(take_back(&mut self.present, *name, tier, 1));
+            if std::mem::take(&mut block.published[tier as usize]) {
+                for router_hash in &block.completed_hashes {
+                    blocks.extend(release_refs(&mut self.router_blocks, *router_hash, tier, 1));
                 }
             }
-            if known.holds == [0; TIERS] {
-                self.known.remove(hash);
+            if block.ref_counts == [0; NUM_TIERS] {
+                self.engine_blocks.remove(hash);
             }
         }
         if !blocks.is_empty() {
             out.push(match tier {
                 Tier::Device => KvEvent::Removed { blocks },
-                tier => KvEvent::RemovedBelow { tier, blocks },
+                tier => KvEvent::OffloadRemoved { tier, blocks },
             });
         }
     }
 }
 
-/// Takes so many holders from a block on a tier; gives it back if those were the last.
-fn take_back(
-    present: &mut HashMap<BlockHash, [u32; TIERS], HashKeyed>,
-    name: BlockHash,
+/// Releases `ref_count` references on `tier`. Returns the hash if the count dropped to zero.
+fn release_refs(
+    router_blocks: &mut HashMap<BlockHash, [u32; NUM_TIERS], BuildFoldHasher>,
+    router_hash: BlockHash,
     tier: Tier,
-    holders: u32,
+    ref_count: u32,
 ) -> Option<BlockHash> {
-    let on = present.get_mut(&name)?;
-    let before = on[tier as usize];
-    on[tier as usize] = before.saturating_sub(holders);
-    let gone = before > 0 && on[tier as usize] == 0;
-    if *on == [0; TIERS] {
-        present.remove(&name);
+    let counts = router_blocks.get_mut(&router_hash)?;
+    let previous = counts[tier as usize];
+    counts[tier as usize] = previous.saturating_sub(ref_count);
+    let was_last = previous > 0 && counts[tier as usize] == 0;
+    if *counts == [0; NUM_TIERS] {
+        router_blocks.remove(&router_hash);
     }
-    gone.then_some(name)
+    was_last.then_some(router_hash)
 }
 
 #[cfg(test)]

@@ -1,122 +1,120 @@
-//! An engine's messages in their order, over a socket that loses some.
+//! Restores the order of an engine's KV event messages and recovers lost ones.
 //!
-//! The engine's PUB socket drops what a slow reader does not take, and everything before it is there; its replay socket sends again
-//! what it still has. [`Feed`] finds the gap, says from where to ask, holds what came after, and when the replay cannot close it
-//! forgets what it knew: a router that expects too little loses a little time, one that expects blocks that are gone loses more.
-//! Bounds: [`HELD_MESSAGES_MAX`] messages while one is missing.
+//! A PUB socket drops messages for slow or late subscribers. On a sequence gap, [`EventSequencer`]
+//! buffers later messages and requests a replay. If the gap remains, it clears all tracked blocks:
+//! underestimating a cache costs the router less than routing to evicted blocks.
 
 use std::collections::BTreeMap;
 
-use super::Adapter;
-use super::BlockTokensDiffer;
+use super::EventTranslator;
+use super::BlockSizeMismatch;
 use super::EngineEvent;
 use crate::events::KvEvent;
 
-/// Messages held while an earlier one is missing; with more the gap is given up.
-pub const HELD_MESSAGES_MAX: usize = 4096;
+/// Maximum messages buffered behind a gap before the missing ones are treated as lost.
+pub const MAX_BUFFERED_MESSAGES: usize = 4096;
 
-/// By which socket a message came.
+/// The socket on which a message arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Arrival {
-    /// By the one that publishes. There numbers only go back when the engine was started again.
+pub enum MessageSource {
+    /// The PUB socket. A sequence number that goes backward indicates an engine restart.
     Live,
-    /// By the one that repeats.
+    /// The replay socket.
     Replayed,
 }
 
-/// What follows from a message.
+/// The result of processing a message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Step {
-    /// Events in our words, in order.
+pub struct SequencerOutput {
+    /// Translated events, in order.
     pub events: Vec<KvEvent>,
-    /// Messages are missing: ask for all from this number on. Set once per gap.
+    /// Sequence number from which to request a replay. Set once per gap.
     pub replay_from: Option<u64>,
 }
 
-/// See the module.
+/// Reorder buffer in front of an [`EventTranslator`].
 #[derive(Debug)]
-pub struct Feed {
-    adapter: Adapter,
-    /// Number of the message that comes next.
-    next: u64,
-    held: BTreeMap<u64, Vec<EngineEvent>>,
-    asked: bool,
+pub struct EventSequencer {
+    translator: EventTranslator,
+    next_seq: u64,
+    buffered: BTreeMap<u64, Vec<EngineEvent>>,
+    replay_requested: bool,
     gaps: u64,
 }
 
-impl Feed {
-    /// Nothing read: the engine's first message is number 0, and is asked for when a later one comes first.
+impl EventSequencer {
+    /// Creates a sequencer that expects sequence number 0 first.
     #[must_use]
-    pub fn new(adapter: Adapter) -> Self {
-        Self { adapter, next: 0, held: BTreeMap::new(), asked: false, gaps: 0 }
+    pub fn new(translator: EventTranslator) -> Self {
+        Self { translator, next_seq: 0, buffered: BTreeMap::new(), replay_requested: false, gaps: 0 }
     }
 
-    /// What is known.
+    /// Returns the translator, which tracks the cached blocks.
     #[must_use]
-    pub fn adapter(&self) -> &Adapter {
-        &self.adapter
+    pub fn translator(&self) -> &EventTranslator {
+        &self.translator
     }
 
-    /// Gaps that no replay closed: each time everything known before was forgotten.
+    /// Returns the number of unrecovered gaps, each of which cleared the tracked blocks.
     #[must_use]
     pub fn gaps(&self) -> u64 {
         self.gaps
     }
 
-    /// A message came. One that was read already changes nothing.
+    /// Processes a message. Replayed duplicates are ignored.
     ///
     /// # Errors
-    /// The engine's blocks do not fit; the message is skipped.
-    pub fn message(&mut self, seq: u64, events: Vec<EngineEvent>, by: Arrival) -> Result<Step, BlockTokensDiffer> {
-        let mut step = Step::default();
-        if seq < self.next {
-            if by == Arrival::Replayed {
-                return Ok(step);
+    /// Fails and skips the message if the block sizes are incompatible.
+    pub fn handle_message(&mut self, seq: u64, events: Vec<EngineEvent>, source: MessageSource) -> Result<SequencerOutput, BlockSizeMismatch> {
+        let mut output = SequencerOutput::default();
+        if seq < self.next_seq {
+            if source == MessageSource::Replayed {
+                return Ok(output);
             }
-            // Started again, with an empty cache.
-            self.adapter.clear(&mut step.events);
-            self.held.clear();
-            (self.next, self.asked) = (0, false);
+            // The engine restarted with an empty cache.
+            self.translator.clear(&mut output.events);
+            self.buffered.clear();
+            (self.next_seq, self.replay_requested) = (0, false);
         }
-        self.held.entry(seq).or_insert(events);
-        self.drain(&mut step.events)?;
-        if self.held.is_empty() {
-            self.asked = false;
-        } else if self.held.len() > HELD_MESSAGES_MAX {
-            self.give_up(&mut step.events)?;
-        } else if !std::mem::replace(&mut self.asked, true) {
-            step.replay_from = Some(self.next);
+        self.buffered.entry(seq).or_insert(events);
+        self.drain(&mut output.events)?;
+        if self.buffered.is_empty() {
+            self.replay_requested = false;
+        } else if self.buffered.len() > MAX_BUFFERED_MESSAGES {
+            self.skip_gaps(&mut output.events)?;
+        } else if !std::mem::replace(&mut self.replay_requested, true) {
+            output.replay_from = Some(self.next_seq);
         }
-        Ok(step)
+        Ok(output)
     }
 
-    /// The replay is over, or there is none: what is still missing is lost.
+    /// Treats all missing messages as lost. Call this when a replay ends or is unavailable.
     ///
     /// # Errors
-    /// As with [`Self::message`].
-    pub fn replay_ended(&mut self) -> Result<Step, BlockTokensDiffer> {
-        let mut step = Step::default();
-        self.give_up(&mut step.events)?;
-        Ok(step)
+    /// Fails if the block sizes are incompatible.
+    pub fn finish_replay(&mut self) -> Result<SequencerOutput, BlockSizeMismatch> {
+        let mut output = SequencerOutput::default();
+        self.skip_gaps(&mut output.events)?;
+        Ok(output)
     }
 
-    fn give_up(&mut self, out: &mut Vec<KvEvent>) -> Result<(), BlockTokensDiffer> {
-        while let Some(first) = self.held.keys().next().copied() {
+    fn skip_gaps(&mut self, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
+        while let Some(first) = self.buffered.keys().next().copied() {
             self.gaps += 1;
-            self.adapter.clear(out);
-            self.next = first;
+            self.translator.clear(out);
+            self.next_seq = first;
             self.drain(out)?;
         }
-        self.asked = false;
+        self.replay_requested = false;
         Ok(())
     }
 
-    /// Applies what is held and no longer waits.
-    fn drain(&mut self, out: &mut Vec<KvEvent>) -> Result<(), BlockTokensDiffer> {
-        while let Some(events) = self.held.remove(&self.next) {
-            self.next += 1;
+    /// Applies buffered messages up to the next gap.
+    fn drain(&mut self, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
+        while let Some(events) = self.buffered.remove(&self.next_seq) {
+            self.next_seq += 1;
             for event in &events {
-                self.adapter.apply(event, out)?;
+                self.translator.apply(event, out)?;
             }
         }
         Ok(())

@@ -1,8 +1,7 @@
-//! xxh3-128 of a parent hash and sixteen tokens, in registers.
+//! xxh3-128 specialized for a parent hash and 16 tokens, the default block size.
 //!
-//! Called for blocks of 16 tokens, the usual size. The 80 bytes fall into the specification's case "17 to 128 bytes", which
-//! reads them once: no copy into a buffer, and of a chain only the last of three rounds waits for the block before.
-//! Equal to the general function; tests compare the two.
+//! The 80-byte input uses the specification's "17 to 128 bytes" case and needs no buffer. Only the
+//! last of three rounds depends on the parent, so consecutive blocks pipeline well.
 
 use starling_ids::TokenId;
 
@@ -12,12 +11,12 @@ use super::xxh3::PRIME_2;
 use super::xxh3::PRIME_4;
 use super::xxh3::SECRET;
 
-const LEN: u64 = 80;
+const INPUT_BYTES: u64 = 80;
 
-/// Two words mixed with two of the secret.
+/// XXH3's `mix16B` step.
 #[inline]
-fn mix([a, b]: [u64; 2], at: usize) -> u64 {
-    let product = u128::from(a ^ SECRET[at]) * u128::from(b ^ SECRET[at + 1]);
+fn mix([a, b]: [u64; 2], index: usize) -> u64 {
+    let product = u128::from(a ^ SECRET[index]) * u128::from(b ^ SECRET[index + 1]);
     product as u64 ^ (product >> 64) as u64
 }
 
@@ -33,14 +32,14 @@ fn sum([a, b]: [u64; 2]) -> u64 {
     a.wrapping_add(b)
 }
 
-/// The hash of `before` and the tokens after it, all little-endian.
+/// Hashes the little-endian bytes of `parent_hash` followed by `tokens`.
 #[inline]
-pub(super) fn hash(before: u128, tokens: &[TokenId; 16]) -> u128 {
-    let word = |at: usize| u64::from(tokens[2 * at]) | u64::from(tokens[2 * at + 1]) << 32;
-    let pair = |at: usize| [word(2 * at), word(2 * at + 1)];
+pub(super) fn hash(parent_hash: u128, tokens: &[TokenId; 16]) -> u128 {
+    let word = |index: usize| u64::from(tokens[2 * index]) | u64::from(tokens[2 * index + 1]) << 32;
+    let pair = |index: usize| [word(2 * index), word(2 * index + 1)];
     let (first, second, third, fourth) = (pair(0), pair(1), pair(2), pair(3));
-    let parent = [before as u64, (before >> 64) as u64];
-    let (mut low, mut high) = (LEN.wrapping_mul(PRIME_1), 0u64);
+    let parent = [parent_hash as u64, (parent_hash >> 64) as u64];
+    let (mut low, mut high) = (INPUT_BYTES.wrapping_mul(PRIME_1), 0u64);
     // Bytes 32 to 47 twice, then 16 to 31 with 48 to 63, then 0 to 15 with 64 to 79.
     low = low.wrapping_add(mix(second, 8)) ^ sum(second);
     high = high.wrapping_add(mix(second, 10)) ^ sum(second);
@@ -50,6 +49,6 @@ pub(super) fn hash(before: u128, tokens: &[TokenId; 16]) -> u128 {
     high = high.wrapping_add(mix(fourth, 2)) ^ sum(parent);
     let folded_low = avalanche(low.wrapping_add(high));
     let mixed = low.wrapping_mul(PRIME_1).wrapping_add(high.wrapping_mul(PRIME_4));
-    let folded_high = avalanche(mixed.wrapping_add(LEN.wrapping_mul(PRIME_2))).wrapping_neg();
+    let folded_high = avalanche(mixed.wrapping_add(INPUT_BYTES.wrapping_mul(PRIME_2))).wrapping_neg();
     u128::from(folded_high) << 64 | u128::from(folded_low)
 }

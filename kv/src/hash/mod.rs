@@ -1,9 +1,8 @@
-//! Tokens to block hashes.
+//! Chained block hashes and order-independent set digests.
 //!
-//! Only full blocks have a hash. It is chained: xxh3-128 over (hash of the block before it, token ids as
-//! little-endian u32), the first block over the seed. xxh3 is specified at
-//! <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>. Golden vectors below keep every
-//! release and every node equal.
+//! Only full blocks are hashed: xxh3-128 over the parent hash (the seed for the first block) and
+//! the token IDs as little-endian u32. Golden vectors keep hashes stable across releases.
+//! Specification: <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>.
 
 mod block16;
 pub mod xxh3;
@@ -17,12 +16,12 @@ use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use twox_hash::XxHash3_128;
 
-/// What must be equal before two prompts may share a block: model, tokenizer, adapter, tenant salt.
+/// Root of a hash chain. Prompts share blocks only if model, tokenizer, adapter and salt match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct HashSeed(pub u128);
 
-/// The parts of a seed. Each is length-prefixed, so no two different sets of parts run together.
+/// Inputs to a [`HashSeed`]. Each is tagged and length-prefixed, so the encoding is unambiguous.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SeedParts<'a> {
     /// Served model name.
@@ -36,7 +35,7 @@ pub struct SeedParts<'a> {
 }
 
 impl HashSeed {
-    /// The seed of these parts.
+    /// Derives a seed from `parts`.
     #[must_use]
     pub fn new(parts: SeedParts<'_>) -> Self {
         let mut bytes = Vec::with_capacity(128);
@@ -51,7 +50,7 @@ impl HashSeed {
         Self(XxHash3_128::oneshot(&bytes))
     }
 
-    /// A seed for one adapter and salt on top of a model's own; the same seed when both are absent.
+    /// Scopes a model's seed to an adapter and salt. Returns `self` if both are absent.
     #[must_use]
     pub fn scoped(self, adapter: Option<&str>, salt: Option<&str>) -> Self {
         if adapter.is_none() && salt.is_none() {
@@ -62,82 +61,83 @@ impl HashSeed {
     }
 }
 
-/// Tokens per block up to which hashing needs no memory of its own.
-const STACK_TOKENS: usize = 64;
+/// Largest block size that is hashed without a heap allocation.
+const MAX_STACK_TOKENS: usize = 64;
 
-/// The hash of one full block after `parent`, or after the seed for a first block.
+/// Hashes one full block, chained from `parent`, or from `seed` if there is no parent.
 #[must_use]
 pub fn block_hash(seed: HashSeed, parent: Option<BlockHash>, tokens: &[TokenId]) -> BlockHash {
-    let before = parent.map_or(seed.0, |hash| hash.0);
-    if let Ok(sixteen) = <&[TokenId; 16]>::try_from(tokens) {
-        return BlockHash(block16::hash(before, sixteen));
+    let previous = parent.map_or(seed.0, |hash| hash.0);
+    if let Ok(block) = <&[TokenId; 16]>::try_from(tokens) {
+        return BlockHash(block16::hash(previous, block));
     }
-    if tokens.len() > STACK_TOKENS {
+    if tokens.len() > MAX_STACK_TOKENS {
         let mut bytes = vec![0; 16 + 4 * tokens.len()];
-        return hash_into(&mut bytes, before, tokens);
+        return hash_into(&mut bytes, previous, tokens);
     }
-    let mut bytes = [0u8; 16 + 4 * STACK_TOKENS];
-    hash_into(&mut bytes[..16 + 4 * tokens.len()], before, tokens)
+    let mut bytes = [0u8; 16 + 4 * MAX_STACK_TOKENS];
+    hash_into(&mut bytes[..16 + 4 * tokens.len()], previous, tokens)
 }
 
-/// Lays out and hashes; `bytes` is exactly as long as the input.
-fn hash_into(bytes: &mut [u8], before: u128, tokens: &[TokenId]) -> BlockHash {
+/// Serializes the input into `bytes`, which must fit it exactly, and hashes it.
+fn hash_into(bytes: &mut [u8], previous: u128, tokens: &[TokenId]) -> BlockHash {
     let (head, body) = bytes.split_at_mut(16);
-    head.copy_from_slice(&before.to_le_bytes());
-    for (place, token) in body.chunks_exact_mut(4).zip(tokens) {
-        place.copy_from_slice(&token.to_le_bytes());
+    head.copy_from_slice(&previous.to_le_bytes());
+    for (chunk, token) in body.chunks_exact_mut(4).zip(tokens) {
+        chunk.copy_from_slice(&token.to_le_bytes());
     }
     BlockHash(XxHash3_128::oneshot(bytes))
 }
 
-/// The hashes of all full blocks of `tokens`; a partial block at the end has none.
+/// Hashes all full blocks of `tokens`, ignoring a trailing partial block.
 #[must_use]
-pub fn block_hashes(seed: HashSeed, tokens: &[TokenId], block_tokens: usize) -> Vec<BlockHash> {
-    let mut hasher = BlockHasher::new(seed, block_tokens);
+pub fn block_hashes(seed: HashSeed, tokens: &[TokenId], block_size: usize) -> Vec<BlockHash> {
+    let mut hasher = BlockHasher::new(seed, block_size);
     hasher.extend(tokens);
     hasher.hashes
 }
 
-/// Hashes of a sequence that grows. Reads each token once, keeps none.
+/// Incremental block hasher for a growing sequence. Reads each token once.
 #[derive(Debug, Clone)]
 pub struct BlockHasher {
     seed: HashSeed,
-    block_tokens: usize,
+    block_size: usize,
     hashes: Vec<BlockHash>,
 }
 
 impl BlockHasher {
-    /// Nothing hashed yet. `block_tokens` is at least 1.
+    /// Creates an empty hasher. `block_size` is clamped to at least 1.
     #[must_use]
-    pub fn new(seed: HashSeed, block_tokens: usize) -> Self {
-        Self { seed, block_tokens: block_tokens.max(1), hashes: Vec::new() }
+    pub fn new(seed: HashSeed, block_size: usize) -> Self {
+        Self { seed, block_size: block_size.max(1), hashes: Vec::new() }
     }
 
-    /// Hashes the blocks of `sequence` that have become full. `sequence` is all of it and continues what was given before.
+    /// Hashes newly completed blocks. `sequence` is the full sequence and must extend the previous
+    /// one.
     pub fn extend(&mut self, sequence: &[TokenId]) {
-        let done = self.hashes.len() * self.block_tokens;
-        let rest = sequence.get(done..).unwrap_or_default();
-        // Asked at each token of an answer: mostly there is nothing to do.
-        if rest.len() < self.block_tokens {
+        let hashed_tokens = self.hashes.len() * self.block_size;
+        let rest = sequence.get(hashed_tokens..).unwrap_or_default();
+        // Fast path: this runs for every output token, and few complete a block.
+        if rest.len() < self.block_size {
             return;
         }
-        if self.block_tokens == 16 {
-            self.extend_by_sixteen(rest);
+        if self.block_size == 16 {
+            self.extend_block16(rest);
             return;
         }
-        self.hashes.reserve(rest.len() / self.block_tokens);
-        for block in rest.chunks_exact(self.block_tokens) {
+        self.hashes.reserve(rest.len() / self.block_size);
+        for block in rest.chunks_exact(self.block_size) {
             self.hashes.push(block_hash(self.seed, self.hashes.last().copied(), block));
         }
     }
 
-    /// The usual case, with the hash before each block kept in registers.
-    fn extend_by_sixteen(&mut self, rest: &[TokenId]) {
-        let mut before = self.hashes.last().map_or(self.seed.0, |hash| hash.0);
+    /// Fast path for the default block size that keeps the parent hash in registers.
+    fn extend_block16(&mut self, rest: &[TokenId]) {
+        let mut previous = self.hashes.last().map_or(self.seed.0, |hash| hash.0);
         let (blocks, _) = rest.as_chunks::<16>();
         self.hashes.extend(blocks.iter().map(|block| {
-            before = block16::hash(before, block);
-            BlockHash(before)
+            previous = block16::hash(previous, block);
+            BlockHash(previous)
         }));
     }
 
@@ -148,23 +148,22 @@ impl BlockHasher {
     }
 }
 
-/// Digest of a set of blocks, whatever their order: equal sets have equal digests, and a difference shows but for
-/// a chance of 2⁻⁶⁴. Adding and removing a block are the same operation.
+/// Order-independent XOR digest of a set of blocks, with a collision probability of 2⁻⁶⁴.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SetDigest(pub u64);
 
 impl SetDigest {
-    /// Adds a block that is not in the set, removes one that is.
+    /// Adds `hash` if it is absent from the set and removes it otherwise.
     pub fn toggle(&mut self, hash: BlockHash) {
         let folded = (hash.0 >> 64) as u64 ^ (hash.0 as u64).rotate_left(32);
-        // Spread, so that related hashes do not cancel each other out.
-        let spread = (folded ^ (folded >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 ^= spread ^ (spread >> 29);
+        // Mix the bits so that related hashes do not cancel out.
+        let mixed = (folded ^ (folded >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.0 ^= mixed ^ (mixed >> 29);
     }
 }
 
-/// Digests of a set of blocks, one for each of 64 parts of it: where two sets differ, they tell in which parts.
+/// One [`SetDigest`] per hash bucket, so a resync can be limited to the buckets that differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BucketDigests(Box<[SetDigest; Self::BUCKETS]>);
 
@@ -175,18 +174,17 @@ impl Default for BucketDigests {
 }
 
 impl BucketDigests {
-    /// Parts of a set.
+    /// Number of buckets.
     pub const BUCKETS: usize = 64;
-    /// Memory of one.
     pub(crate) const HEAP_BYTES: usize = Self::BUCKETS * 8;
 
-    /// The part that a block belongs to, below [`Self::BUCKETS`].
+    /// Returns the bucket of `hash`, less than [`Self::BUCKETS`].
     #[must_use]
     pub fn bucket(hash: BlockHash) -> usize {
         (hash.0 >> 122) as usize
     }
 
-    /// Adds a block that is not in the set, removes one that is.
+    /// Adds `hash` if it is absent from the set and removes it otherwise.
     pub fn toggle(&mut self, hash: BlockHash) {
         self.0[Self::bucket(hash)].toggle(hash);
     }
@@ -194,25 +192,24 @@ impl BucketDigests {
     /// The digest of the whole set.
     #[must_use]
     pub fn total(&self) -> SetDigest {
-        SetDigest(self.0.iter().fold(0, |all, part| all ^ part.0))
+        SetDigest(self.0.iter().fold(0, |total, part| total ^ part.0))
     }
 
-    /// The parts, by bucket.
+    /// Returns the digest of each bucket.
     #[must_use]
-    pub fn parts(&self) -> &[SetDigest; Self::BUCKETS] {
+    pub fn buckets(&self) -> &[SetDigest; Self::BUCKETS] {
         &self.0
     }
 
     /// The buckets in which two sets differ.
-    pub fn differing<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = usize> + 'a {
+    pub fn differing_buckets<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = usize> + 'a {
         (0..Self::BUCKETS).filter(|bucket| self.0[*bucket] != other.0[*bucket])
     }
 }
 
-/// Hashing for maps keyed by [`BlockHash`]: the key is a hash already, so one product is enough.
-pub(crate) type HashKeyed = BuildHasherDefault<FoldHasher>;
+/// Hasher for maps keyed by [`BlockHash`]. The key is already a hash, so one multiply suffices.
+pub(crate) type BuildFoldHasher = BuildHasherDefault<FoldHasher>;
 
-/// See [`HashKeyed`].
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct FoldHasher(u64);
 
@@ -224,7 +221,7 @@ impl Hasher for FoldHasher {
     }
 
     fn write_u128(&mut self, key: u128) {
-        // A widening product folded: each bit of the key reaches the low bits, which choose the place, and the high ones.
+        // Folded multiply: every key bit affects both the low (bucket index) and high bits.
         let (high, low) = ((key >> 64) as u64 ^ 0x9e37_79b9_7f4a_7c15, key as u64 ^ 0xd1b5_4a32_d192_ed03);
         let product = u128::from(high) * u128::from(low);
         self.0 = (product >> 64) as u64 ^ product as u64;

@@ -8,18 +8,18 @@ fn seed(model: &str, adapter: Option<&str>, salt: Option<&str>) -> HashSeed {
     HashSeed::new(SeedParts { model, tokenizer_digest: "d0", adapter, salt })
 }
 
-/// A change here makes old and new nodes disagree about every block: it needs a new wire version.
+/// Changing these values breaks compatibility between nodes and requires a new wire version.
 #[test]
-fn golden_vectors_hold() {
+fn hashes_match_golden_vectors() {
     let base = seed("m", None, None);
     let tokens: Vec<TokenId> = (0..32).collect();
     let hashes = block_hashes(base, &tokens, 16);
-    let seen: Vec<String> = std::iter::once(format!("{:032x}", base.0))
+    let actual: Vec<String> = std::iter::once(format!("{:032x}", base.0))
         .chain([format!("{:032x}", base.scoped(Some("x"), None).0), format!("{:032x}", base.scoped(None, Some("x")).0)])
         .chain(hashes.iter().map(BlockHash::to_string))
         .collect();
     assert_eq!(
-        seen,
+        actual,
         [
             "f17231841cca8f3220f2194eb144c606",
             "4e1c1fba4fa5ff1eb5cbce237553c284",
@@ -31,11 +31,11 @@ fn golden_vectors_hold() {
 }
 
 #[test]
-fn idx_10_adapter_salt_and_model_never_share_a_first_block() {
+fn adapter_salt_and_model_change_the_first_hash() {
     let tokens = [1, 2, 3, 4];
     let first = |seed: HashSeed| block_hashes(seed, &tokens, 4)[0];
     let plain = seed("a", None, None);
-    let four = [
+    let first_hashes = [
         first(seed("a", Some("x"), None)),
         first(seed("a", None, Some("x"))),
         first(plain),
@@ -44,18 +44,18 @@ fn idx_10_adapter_salt_and_model_never_share_a_first_block() {
         first(plain.scoped(None, Some("x"))),
         first(plain.scoped(Some("x"), Some("x"))),
     ];
-    for (i, a) in four.iter().enumerate() {
-        for b in &four[i + 1..] {
+    for (i, a) in first_hashes.iter().enumerate() {
+        for b in &first_hashes[i + 1..] {
             assert_ne!(a, b);
         }
     }
     assert_eq!(plain, plain.scoped(None, None));
-    assert_ne!(plain, plain.scoped(Some(""), None), "an empty name is a name");
+    assert_ne!(plain, plain.scoped(Some(""), None), "an empty adapter name differs from no adapter");
 }
 
 #[test]
-fn blocks_longer_than_the_stack_hash_like_short_ones() {
-    let tokens: Vec<TokenId> = (7..7 + STACK_TOKENS as u32 + 1).collect();
+fn heap_and_stack_paths_match_xxh3() {
+    let tokens: Vec<TokenId> = (7..7 + MAX_STACK_TOKENS as u32 + 1).collect();
     let mut bytes = 5u128.to_le_bytes().to_vec();
     tokens.iter().for_each(|token| bytes.extend_from_slice(&token.to_le_bytes()));
     assert_eq!(block_hash(HashSeed(5), None, &tokens), BlockHash(XxHash3_128::oneshot(&bytes)));
@@ -66,10 +66,10 @@ fn blocks_longer_than_the_stack_hash_like_short_ones() {
 
 proptest! {
     #[test]
-    fn sixteen_tokens_hash_as_the_general_function_says(before: u128, tokens in prop::array::uniform16(any::<u32>())) {
-        let mut bytes = before.to_le_bytes().to_vec();
+    fn block16_matches_generic_xxh3(parent: u128, tokens in prop::array::uniform16(any::<u32>())) {
+        let mut bytes = parent.to_le_bytes().to_vec();
         tokens.iter().for_each(|token| bytes.extend_from_slice(&token.to_le_bytes()));
-        prop_assert_eq!(block16::hash(before, &tokens), XxHash3_128::oneshot(&bytes));
+        prop_assert_eq!(block16::hash(parent, &tokens), XxHash3_128::oneshot(&bytes));
     }
 
     #[test]
@@ -90,7 +90,7 @@ proptest! {
     }
 
     #[test]
-    fn growing_by_pieces_gives_the_hashes_of_the_whole(
+    fn incremental_hashing_matches_one_shot(
         tokens in prop::collection::vec(any::<u32>(), 0..100),
         cuts in prop::collection::vec(0usize..100, 0..8),
         block in 1usize..20,
@@ -106,15 +106,15 @@ proptest! {
     }
 
     #[test]
-    fn set_digest_forgets_order_and_undoes_itself(hashes in prop::collection::hash_set(any::<u128>(), 0..30)) {
+    fn set_digest_is_order_independent_and_self_inverse(hashes in prop::collection::hash_set(any::<u128>(), 0..30)) {
         let mut forward = SetDigest::default();
         hashes.iter().for_each(|hash| forward.toggle(BlockHash(*hash)));
         let mut sorted: Vec<u128> = hashes.into_iter().collect();
         sorted.sort_unstable();
-        let mut again = SetDigest::default();
-        sorted.iter().for_each(|hash| again.toggle(BlockHash(*hash)));
-        prop_assert_eq!(forward, again);
-        sorted.iter().for_each(|hash| again.toggle(BlockHash(*hash)));
-        prop_assert_eq!(again, SetDigest::default());
+        let mut reordered = SetDigest::default();
+        sorted.iter().for_each(|hash| reordered.toggle(BlockHash(*hash)));
+        prop_assert_eq!(forward, reordered);
+        sorted.iter().for_each(|hash| reordered.toggle(BlockHash(*hash)));
+        prop_assert_eq!(reordered, SetDigest::default());
     }
 }

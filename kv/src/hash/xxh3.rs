@@ -10,7 +10,7 @@ pub const PRIME_3: u64 = 0x1656_67b1_9e37_79f9;
 pub const PRIME_4: u64 = 0x85eb_ca77_c2b2_ae63;
 /// `XXH_PRIME64_5`.
 pub const PRIME_5: u64 = 0x27d4_eb2f_1656_67c5;
-/// What the last step multiplies with.
+/// Multiplier of the final avalanche step.
 pub const AVALANCHE: u64 = 0x1656_6791_9e37_79f9;
 
 /// The default secret, 192 bytes as little-endian words.

@@ -1,249 +1,243 @@
-//! The blocks of a shard: each has one place in the pages, and those where a piece of a chain begins are found by hash.
+//! Block storage of a shard: one page slot per block, plus a hash table of run heads.
 //!
-//! Called by the shard alone. A block is linked when it lies right after the block before it; every other block is a head.
-//! A walk needs the heads alone: from a block it goes on to the one beside it or to a head. So most blocks are in no
-//! table here; lanes find theirs in tables of their own.
+//! A block is *linked* if its slot directly follows its parent's; otherwise it is a *head*. A
+//! lookup moves either to the adjacent slot or to a head, so only heads need a table entry here.
 
 use starling_ids::BlockHash;
 
-use super::page::PAGE;
+use super::page::PAGE_SLOTS;
 use super::page::Page;
-use super::page::Pages;
-use super::page::Place;
-use super::page::ones;
-use super::page::split;
+use super::page::PageArena;
+use super::page::SlotId;
+use super::page::set_bits;
+use super::page::split_slot;
 use super::prefetch::prefetch;
-use super::hash_table::Hashes;
-use super::hash_table::Print;
-use super::hash_table::Table;
+use super::hash_table::HashSource;
+use super::hash_table::Fingerprint;
+use super::hash_table::SlotTable;
 
-/// Blocks that are worked on together, a microsecond or less; the table entries of the next ones are on their way to the cache
-/// meanwhile: about as many as a processor waits for. A reader that waits gets in when these are done.
-pub(super) const QUANTUM: usize = 16;
+/// Blocks written per batch (about 1 µs), sized to the cache misses a CPU can keep in flight.
+/// Writers yield to readers between batches.
+pub(super) const BATCH_SIZE: usize = 16;
 
-/// The prints of some blocks.
-pub(super) type Prints = [Print; QUANTUM];
+pub(super) type FingerprintBatch = [Fingerprint; BATCH_SIZE];
 
-/// The prints of the first [`QUANTUM`] blocks, each shown to `warm`.
+/// Fingerprints the first [`BATCH_SIZE`] hashes and calls `prefetch_entry` on each.
 #[inline]
-pub(super) fn prints(hashes: &[BlockHash], warm: impl Fn(Print)) -> Prints {
-    let mut prints = [Print::default(); QUANTUM];
-    for (print, hash) in prints.iter_mut().zip(hashes) {
-        *print = Print::of(*hash);
-        warm(*print);
+pub(super) fn fingerprint_batch(hashes: &[BlockHash], prefetch_entry: impl Fn(Fingerprint)) -> FingerprintBatch {
+    let mut fingerprints = [Fingerprint::default(); BATCH_SIZE];
+    for (fingerprint, hash) in fingerprints.iter_mut().zip(hashes) {
+        *fingerprint = Fingerprint::from_hash(*hash);
+        prefetch_entry(*fingerprint);
     }
-    prints
+    fingerprints
 }
 
-/// Pages that are on their way to the cache while a walk is at one: a page is read in a fifth of the time that it takes to come.
-const PAGES_AHEAD: usize = 6;
+/// Prefetch distance in pages. Loading a page takes about five times as long as scanning it.
+const PREFETCH_PAGES: usize = 6;
 
-/// How far along its chain a walk has asked for what it will read.
+/// Chain positions up to which a lookup has issued prefetches.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Ahead {
+pub(super) struct PrefetchCursor {
     buckets: usize,
     pages: usize,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Blocks {
+pub(super) struct BlockStore {
     /// Live blocks that are not linked.
-    heads: Table,
-    pub(super) pages: Pages,
+    heads: SlotTable,
+    pub(super) pages: PageArena,
 }
 
-impl Blocks {
-    /// Fetches what tells whether a block with this print is a head.
+impl BlockStore {
+    /// Prefetches the head table's bucket for `fingerprint`.
     #[inline]
-    pub(super) fn warm(&self, print: Print) {
-        self.heads.warm(print);
+    pub(super) fn prefetch(&self, fingerprint: Fingerprint) {
+        self.heads.prefetch(fingerprint);
     }
 
-    /// Where a head is.
     #[inline]
-    pub(super) fn head(&self, print: Print, hash: BlockHash) -> Option<Place> {
-        self.heads.probe(print, |place| self.pages.hash(place) == hash)
+    pub(super) fn find_head(&self, fingerprint: Fingerprint, hash: BlockHash) -> Option<SlotId> {
+        self.heads.probe(fingerprint, |slot| self.pages.hash(slot) == hash)
     }
 
-    /// Fetches what a walk from this head reads of its page.
-    pub(super) fn warm_piece(&self, hash: BlockHash, print: Print) {
-        let Some(place) = self.head(print, hash) else { return };
-        let (number, at) = split(place);
-        self.pages.get(number).warm_from(at);
+    /// Prefetches the page data of the run that starts at head `hash`.
+    pub(super) fn prefetch_run(&self, hash: BlockHash, fingerprint: Fingerprint) {
+        let Some(slot) = self.find_head(fingerprint, hash) else { return };
+        let (page_id, offset) = split_slot(slot);
+        self.pages.get(page_id).prefetch_from(offset);
     }
 
-    /// Fetches the pages that a walk likely comes to, when the next one begins at `from` in the chain and those after it follow
-    /// whole: a block at a page's beginning is a head, so these are found without going from page to page. `ahead` remembers how far
-    /// that has been done.
+    /// Prefetches upcoming pages, assuming that `chain[from..]` fills whole pages. The first block
+    /// of a page is always a head, so the pages are found without pointer chasing.
     #[inline]
-    pub(super) fn warm_pages(&self, chain: &[BlockHash], from: usize, ahead: &mut Ahead) {
-        if ahead.pages < from || !(ahead.pages - from).is_multiple_of(PAGE) {
-            *ahead = Ahead { buckets: from, pages: from };
+    pub(super) fn prefetch_pages(&self, chain: &[BlockHash], from: usize, cursor: &mut PrefetchCursor) {
+        if cursor.pages < from || !(cursor.pages - from).is_multiple_of(PAGE_SLOTS) {
+            *cursor = PrefetchCursor { buckets: from, pages: from };
         }
-        let within = |at: usize, pages: usize| at < chain.len().min(from + pages * PAGE);
-        while within(ahead.buckets, 2 * PAGES_AHEAD) {
-            self.heads.warm(Print::of(chain[ahead.buckets]));
-            ahead.buckets += PAGE;
+        let within = |offset: usize, pages: usize| offset < chain.len().min(from + pages * PAGE_SLOTS);
+        while within(cursor.buckets, 2 * PREFETCH_PAGES) {
+            self.heads.prefetch(Fingerprint::from_hash(chain[cursor.buckets]));
+            cursor.buckets += PAGE_SLOTS;
         }
-        while within(ahead.pages, PAGES_AHEAD) {
-            if let Some(place) = self.heads.guess(Print::of(chain[ahead.pages])) {
-                self.pages.get(split(place).0).warm_whole();
+        while within(cursor.pages, PREFETCH_PAGES) {
+            if let Some(slot) = self.heads.probe_unverified(Fingerprint::from_hash(chain[cursor.pages])) {
+                self.pages.get(split_slot(slot).0).prefetch_summary();
             }
-            ahead.pages += PAGE;
+            cursor.pages += PAGE_SLOTS;
         }
     }
 
-    /// Puts down new blocks that follow the last one put down, as many as are not heads and find room in its page: the
-    /// first place and how many. The block before them is new too, so nobody has them unless they are heads.
+    /// Appends blocks after `parent` until the open page is full or a block may be an existing
+    /// head. Returns the number appended. `parent` is new, so its descendants can only exist as
+    /// heads.
     #[inline]
-    pub(super) fn append_run(&mut self, before: Place, hashes: &[BlockHash], prints: &[Print]) -> usize {
-        let (number, at) = split(before);
-        let last = number == self.pages.open && self.pages.get(number).fill as usize == at + 1;
-        let room = if last { PAGE - 1 - at } else { 0 };
-        let lacks = |print: &&Print| self.heads.lacks(**print);
-        let most = prints.iter().take(room.min(hashes.len())).take_while(lacks).count();
-        self.pages.append_run(at + 1, &hashes[..most]);
-        most
+    pub(super) fn append_run(&mut self, parent: SlotId, hashes: &[BlockHash], fingerprints: &[Fingerprint]) -> usize {
+        let (page_id, offset) = split_slot(parent);
+        let is_tail = page_id == self.pages.open && self.pages.get(page_id).allocated as usize == offset + 1;
+        let free_slots = if is_tail { PAGE_SLOTS - 1 - offset } else { 0 };
+        let is_absent = |fingerprint: &&Fingerprint| self.heads.is_definitely_absent(**fingerprint);
+        let len = fingerprints.iter().take(free_slots.min(hashes.len())).take_while(is_absent).count();
+        self.pages.append_run(offset + 1, &hashes[..len]);
+        len
     }
 
-    /// Where a lane's table has a live block.
+    /// Looks up a live block in a lane's table.
     #[inline]
-    pub(super) fn in_table(&self, table: &Table, print: Print, hash: BlockHash) -> Option<Place> {
-        table.probe(print, |place| {
-            let (number, at) = split(place);
-            self.pages.get(number).holds(at, hash)
+    pub(super) fn find_in_table(&self, table: &SlotTable, fingerprint: Fingerprint, hash: BlockHash) -> Option<SlotId> {
+        table.probe(fingerprint, |slot| {
+            let (page_id, offset) = split_slot(slot);
+            self.pages.get(page_id).contains(offset, hash)
         })
     }
 
-    /// Where a block is that lies beside `before`, the place of the block before it, or is a head; both live.
+    /// Finds a live block next to `parent` or among the heads. An adjacent head becomes linked.
     #[inline]
-    pub(super) fn child(&mut self, before: Option<Place>, hash: BlockHash, print: Print) -> Option<Place> {
-        let Some(next) = before.and_then(|before| self.beside(before, hash)) else { return self.head(print, hash) };
-        let (number, at) = split(next);
-        let Some(page) = self.pages.get_mut(number).filter(|page| page.live >> at & 1 == 1) else {
-            return self.head(print, hash);
+    pub(super) fn find_child(&mut self, parent: Option<SlotId>, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
+        let Some(next) = parent.and_then(|parent| self.adjacent_slot(parent, hash)) else { return self.find_head(fingerprint, hash) };
+        let (page_id, offset) = split_slot(next);
+        let Some(page) = self.pages.get_mut(page_id).filter(|page| page.live >> offset & 1 == 1) else {
+            return self.find_head(fingerprint, hash);
         };
-        if at > 0 && page.links >> at & 1 == 0 {
-            page.links |= 1 << at;
-            self.heads.remove(print, next, &self.pages);
+        if offset > 0 && page.links >> offset & 1 == 0 {
+            page.links |= 1 << offset;
+            self.heads.remove(fingerprint, next, &self.pages);
         }
         Some(next)
     }
 
-    /// The place beside one, when it holds this block or held it last.
+    /// Returns the slot after `parent` if it contains `hash`, whether live or freed.
     #[inline]
-    fn beside(&self, before: Place, hash: BlockHash) -> Option<Place> {
-        let (number, at) = split(before);
-        let page = self.pages.get(number);
-        if at + 1 < PAGE {
-            return (at + 1 < page.fill as usize && page.hashes[at + 1] == hash).then_some(before + 1);
+    fn adjacent_slot(&self, parent: SlotId, hash: BlockHash) -> Option<SlotId> {
+        let (page_id, offset) = split_slot(parent);
+        let page = self.pages.get(page_id);
+        if offset + 1 < PAGE_SLOTS {
+            return (offset + 1 < page.allocated as usize && page.hashes[offset + 1] == hash).then_some(parent + 1);
         }
         let next = self.pages.get(page.next);
-        (next.fill > 0 && next.hashes[0] == hash).then(|| page.next * PAGE as u32)
+        (next.allocated > 0 && next.hashes[0] == hash).then(|| page.next * PAGE_SLOTS as u32)
     }
 
-    /// Gives a block a place, its old one when it lay beside `before` and nothing has come there since.
+    /// Allocates a slot for a block, reusing its previous slot next to `parent` if possible.
     #[inline]
-    pub(super) fn add(&mut self, before: Option<Place>, hash: BlockHash, print: Print) -> Place {
-        let place = match before.and_then(|before| self.beside(before, hash)) {
-            Some(place) => {
-                self.pages.revive(place);
-                place
+    pub(super) fn add(&mut self, parent: Option<SlotId>, hash: BlockHash, fingerprint: Fingerprint) -> SlotId {
+        let slot = match parent.and_then(|parent| self.adjacent_slot(parent, hash)) {
+            Some(slot) => {
+                self.pages.revive(slot);
+                slot
             }
             None => self.pages.append(hash),
         };
-        let (number, at) = split(place);
-        let linked = at > 0 && before.is_some_and(|before| before + 1 == place);
-        if linked && let Some(page) = self.pages.get_mut(number) {
-            page.links |= 1 << at;
+        let (page_id, offset) = split_slot(slot);
+        let linked = offset > 0 && parent.is_some_and(|parent| parent + 1 == slot);
+        if linked && let Some(page) = self.pages.get_mut(page_id) {
+            page.links |= 1 << offset;
         } else {
-            self.heads.insert(print, place, &self.pages);
+            self.heads.insert(fingerprint, slot, &self.pages);
         }
-        place
+        slot
     }
 
-    /// Nobody holds these live places of a page any more: those after them become heads.
-    pub(super) fn bury(&mut self, number: u32, places: u64) {
-        if places == 0 {
+    /// Frees the unowned slots in the mask `slots`. Their linked successors become heads.
+    pub(super) fn free_slots(&mut self, page_id: u32, slots: u64) {
+        if slots == 0 {
             return;
         }
-        let page = self.pages.get(number);
+        let page = self.pages.get(page_id);
         let (hashes, linked) = (&page.hashes, page.links);
-        let orphans = (places << 1) & linked & page.live & !places;
-        for at in ones(places & !linked) {
-            self.heads.remove(Print::of(hashes[at]), number * PAGE as u32 + at as u32, &self.pages);
+        let orphans = (slots << 1) & linked & page.live & !slots;
+        for offset in set_bits(slots & !linked) {
+            self.heads.remove(Fingerprint::from_hash(hashes[offset]), page_id * PAGE_SLOTS as u32 + offset as u32, &self.pages);
         }
-        for at in ones(orphans) {
-            self.heads.insert(Print::of(hashes[at]), number * PAGE as u32 + at as u32, &self.pages);
+        for offset in set_bits(orphans) {
+            self.heads.insert(Fingerprint::from_hash(hashes[offset]), page_id * PAGE_SLOTS as u32 + offset as u32, &self.pages);
         }
-        self.pages.bury(number, places);
+        self.pages.free_slots(page_id, slots);
     }
 
-    /// Moves a live block to the open page, right after `before` if it is to be linked; its new place.
-    pub(super) fn move_one(&mut self, number: u32, at: usize, before: Option<Place>, gone: u64) -> Place {
-        let (old, hash) = (number * PAGE as u32 + at as u32, self.pages.get(number).hashes[at]);
-        let was_head = self.pages.get(number).links >> at & 1 == 0;
+    /// Moves a live block to the open page, linked to `parent` if adjacent. Returns the new slot.
+    pub(super) fn relocate(&mut self, page_id: u32, offset: usize, parent: Option<SlotId>, retired_lanes: u64) -> SlotId {
+        let (old, hash) = (page_id * PAGE_SLOTS as u32 + offset as u32, self.pages.get(page_id).hashes[offset]);
+        let was_head = self.pages.get(page_id).links >> offset & 1 == 0;
         let new = self.pages.append(hash);
-        let (to, place) = split(new);
-        let linked = place > 0 && before.is_some_and(|before| before + 1 == new);
-        if linked && let Some(page) = self.pages.get_mut(to) {
-            page.links |= 1 << place;
+        let (target_page, target_offset) = split_slot(new);
+        let linked = target_offset > 0 && parent.is_some_and(|parent| parent + 1 == new);
+        if linked && let Some(page) = self.pages.get_mut(target_page) {
+            page.links |= 1 << target_offset;
         }
         match (was_head, linked) {
-            (true, false) => self.heads.relocate(Print::of(hash), old, new),
-            (true, true) => self.heads.remove(Print::of(hash), old, &self.pages),
-            (false, false) => self.heads.insert(Print::of(hash), new, &self.pages),
+            (true, false) => self.heads.relocate(Fingerprint::from_hash(hash), old, new),
+            (true, true) => self.heads.remove(Fingerprint::from_hash(hash), old, &self.pages),
+            (false, false) => self.heads.insert(Fingerprint::from_hash(hash), new, &self.pages),
             (false, true) => {}
         }
-        self.pages.copy_holders(number, at, to, place, gone);
+        self.pages.copy_owners(page_id, offset, target_page, target_offset, retired_lanes);
         new
     }
 
-    /// The place beside the one that a walk has come to, when it holds this block.
-    pub(super) fn next_of(&self, page: &Page, number: u32, at: usize, hash: BlockHash) -> Option<Place> {
-        if at < PAGE {
-            return page.holds(at, hash).then(|| number * PAGE as u32 + at as u32);
+    /// Returns the slot at `offset`, which may roll over to the next page, if it contains `hash`.
+    pub(super) fn next_slot(&self, page: &Page, page_id: u32, offset: usize, hash: BlockHash) -> Option<SlotId> {
+        if offset < PAGE_SLOTS {
+            return page.contains(offset, hash).then(|| page_id * PAGE_SLOTS as u32 + offset as u32);
         }
-        self.pages.get(page.next).holds(0, hash).then(|| page.next * PAGE as u32)
+        self.pages.get(page.next).contains(0, hash).then(|| page.next * PAGE_SLOTS as u32)
     }
 
-    /// Bytes, from capacities.
     pub(super) fn heap_bytes(&self) -> usize {
         self.heads.heap_bytes() + self.pages.heap_bytes()
     }
 
-    /// Whether places, links and heads agree, for tests.
     #[cfg(test)]
-    pub(super) fn check(&self) {
+    pub(super) fn check_invariants(&self) {
         let mut heads = 0;
-        for number in 0..self.pages.numbers() {
-            let page = self.pages.get(number);
-            assert_eq!(page.links & (!page.live | !(page.live << 1)), 0, "links join live places");
-            assert_eq!(page.live.count_ones() as usize, self.pages.live_in(number));
-            for at in ones(page.live) {
-                let place = number * PAGE as u32 + at as u32;
-                let found = self.head(Print::of(page.hashes[at]), page.hashes[at]);
-                let head = page.links >> at & 1 == 0;
+        for page_id in 0..self.pages.id_limit() {
+            let page = self.pages.get(page_id);
+            assert_eq!(page.links & (!page.live | !(page.live << 1)), 0, "links must join live slots");
+            assert_eq!(page.live.count_ones() as usize, self.pages.live_slots(page_id));
+            for offset in set_bits(page.live) {
+                let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
+                let found = self.find_head(Fingerprint::from_hash(page.hashes[offset]), page.hashes[offset]);
+                let head = page.links >> offset & 1 == 0;
                 heads += usize::from(head);
-                assert_eq!(found, head.then_some(place), "a block is a head or linked");
+                assert_eq!(found, head.then_some(slot), "a block is a head or linked");
             }
-            for (segment, all) in page.all.iter().enumerate() {
-                let exact = page.device[segment * 16..][..16].iter().fold(u64::MAX, |all, one| all & one);
-                assert_eq!(all & !exact, 0, "a summary has no lane too many");
+            for (segment, common) in page.common_owners.iter().enumerate() {
+                let exact = page.device[segment * 16..][..16].iter().fold(u64::MAX, |common, owners| common & owners);
+                assert_eq!(common & !exact, 0, "segment summary contains an extra lane");
             }
         }
         assert_eq!(heads, self.heads.len());
     }
 }
 
-impl Hashes for Pages {
-    fn hash(&self, place: u32) -> BlockHash {
-        Pages::hash(self, place)
+impl HashSource for PageArena {
+    fn hash(&self, slot: u32) -> BlockHash {
+        PageArena::hash(self, slot)
     }
 
-    fn warm(&self, place: u32) {
-        let (number, at) = split(place);
-        prefetch(&self.get(number).hashes[at]);
+    fn prefetch(&self, slot: u32) {
+        let (page_id, offset) = split_slot(slot);
+        prefetch(&self.get(page_id).hashes[offset]);
     }
 }

@@ -1,240 +1,236 @@
-//! What a shard does a little of with every change: sweeps lanes that were given up, moves blocks out of nearly empty
-//! pages, and evicts the oldest blocks when the index is full.
+//! Incremental shard maintenance: sweeping retired lanes, compacting pages and evicting blocks.
 //!
-//! Called by the shard. Bounds: a call's work is in proportion to the blocks of the change it goes with; at rest, pages
-//! are at least 60 % full, but for the last few.
+//! The work per call is proportional to the write that triggered it. Compaction keeps overall page
+//! occupancy at 60% or more, with four pages of slack.
 
-use super::page::PAGE;
-use super::page::ones;
+use super::page::PAGE_SLOTS;
+use super::page::set_bits;
 use crate::tier::Tier;
 use super::shard::Shard;
-use super::hash_table::Print;
-use super::hash_table::Table;
+use super::hash_table::Fingerprint;
+use super::hash_table::SlotTable;
 
-/// Below this many blocks in use, a page may be emptied into the open one.
-const NEARLY_EMPTY: usize = PAGE * 6 / 10;
-/// Pages that are swept at once when a lane is given up; more are left to upkeep.
-const SMALL: u32 = 512;
-/// Pages looked at in one call for one that is nearly empty.
-const LOOKS: usize = 256;
+/// Pages with at most this many live blocks are compaction candidates.
+const SPARSE_PAGE_BLOCKS: usize = PAGE_SLOTS * 6 / 10;
+/// Shards up to this size sweep a retired lane immediately instead of incrementally.
+const MAX_EAGER_SWEEP_PAGES: u32 = 512;
+/// Pages scanned per compaction call.
+const MAX_SCANNED_PAGES: usize = 256;
 
-/// What a shard wants between two changes.
+/// Maintenance that a shard needs before its next write.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wants {
-    /// [`Shard::tidy`] has something to do.
-    pub(super) tidy: bool,
-    /// There is none for the next page.
-    pub(super) memory: bool,
+pub(super) struct MaintenanceNeeds {
+    /// A sweep or compaction is pending.
+    pub(super) cleanup: bool,
+    /// The pool of preallocated pages is empty.
+    pub(super) spare_pages: bool,
 }
 
-impl Wants {
-    /// Whether it wants anything.
+impl MaintenanceNeeds {
     pub(super) fn any(self) -> bool {
-        self.tidy || self.memory
+        self.cleanup || self.spare_pages
     }
 }
 
 impl Shard {
-    /// What is to be done before the next change.
-    pub(super) fn wants(&self) -> Wants {
-        let tidy = self.dying | self.queued != 0 || self.is_sparse();
-        Wants { tidy, memory: self.blocks.pages.wants_memory() }
+    pub(super) fn maintenance_needs(&self) -> MaintenanceNeeds {
+        let cleanup = self.sweeping | self.sweep_pending != 0 || self.is_sparse();
+        MaintenanceNeeds { cleanup, spare_pages: self.blocks.pages.needs_spare_pages() }
     }
 
-    /// Upkeep after a change of this many blocks.
-    pub(super) fn tidy(&mut self, changed: usize) {
-        if self.dying | self.queued != 0 {
-            self.sweep_some(8 + changed / 8);
+    /// Sweeps and compacts in proportion to a write of `changed` blocks.
+    pub(super) fn run_maintenance(&mut self, changed: usize) {
+        if self.sweeping | self.sweep_pending != 0 {
+            self.sweep_pages(8 + changed / 8);
         }
         if self.is_sparse() {
-            self.compact(PAGE + changed);
+            self.compact(PAGE_SLOTS + changed);
         }
     }
 
-    /// Less than 60 % of all places are in use, a few pages aside.
+    /// Returns whether slot occupancy is under 60%, with four pages of slack.
     fn is_sparse(&self) -> bool {
-        let places = self.blocks.pages.count().saturating_sub(4) * PAGE;
-        self.blocks.pages.blocks * 10 < places * 6
+        let slots = self.blocks.pages.count().saturating_sub(4) * PAGE_SLOTS;
+        self.blocks.pages.blocks * 10 < slots * 6
     }
 
-    /// Moves about this many blocks.
-    fn compact(&mut self, moves: usize) {
+    /// Moves about `budget` blocks out of sparse pages.
+    fn compact(&mut self, budget: usize) {
         let mut moved = 0;
-        for _ in 0..LOOKS {
-            if moved >= moves || !self.is_sparse() {
+        for _ in 0..MAX_SCANNED_PAGES {
+            if moved >= budget || !self.is_sparse() {
                 break;
             }
-            let number = self.clean;
-            self.clean = if number + 1 < self.blocks.pages.numbers() { number + 1 } else { 0 };
-            let live = self.blocks.pages.live_in(number);
-            if live == 0 || live > NEARLY_EMPTY || number == self.blocks.pages.open {
+            let page_id = self.compaction_cursor;
+            self.compaction_cursor = if page_id + 1 < self.blocks.pages.id_limit() { page_id + 1 } else { 0 };
+            let live = self.blocks.pages.live_slots(page_id);
+            if live == 0 || live > SPARSE_PAGE_BLOCKS || page_id == self.blocks.pages.open {
                 continue;
             }
-            self.move_out(number);
+            self.evacuate_page(page_id);
             moved += live;
         }
     }
 
-    /// Moves what is held in a page to the open one; the page is given back.
-    fn move_out(&mut self, number: u32) {
-        let (gone, held) = (self.dying | self.queued, self.held());
-        let page = self.blocks.pages.get(number);
+    /// Moves a page's owned blocks to the open page and frees the page.
+    fn evacuate_page(&mut self, page_id: u32) {
+        let (retired_lanes, live_lanes) = (self.sweeping | self.sweep_pending, self.live_lanes());
+        let page = self.blocks.pages.get(page_id);
         let (live, links) = (page.live, page.links);
         let mut last: Option<(usize, u32)> = None;
-        for at in ones(live) {
-            let page = self.blocks.pages.get(number);
-            let (holders, hash) = (page.holders(at) & held, page.hashes[at]);
-            if holders == 0 {
+        for offset in set_bits(live) {
+            let page = self.blocks.pages.get(page_id);
+            let (owners, hash) = (page.owners(offset) & live_lanes, page.hashes[offset]);
+            if owners == 0 {
                 continue;
             }
-            let before = last.filter(|(old, _)| *old + 1 == at && links >> at & 1 == 1).map(|(_, new)| new);
-            let new = self.blocks.move_one(number, at, before, gone);
-            let (print, old) = (Print::of(hash), number * PAGE as u32 + at as u32);
-            ones(holders).for_each(|lane| self.lanes[lane].table.relocate(print, old, new));
-            last = Some((at, new));
+            let parent = last.filter(|(old, _)| *old + 1 == offset && links >> offset & 1 == 1).map(|(_, new)| new);
+            let new = self.blocks.relocate(page_id, offset, parent, retired_lanes);
+            let (fingerprint, old) = (Fingerprint::from_hash(hash), page_id * PAGE_SLOTS as u32 + offset as u32);
+            set_bits(owners).for_each(|lane| self.lanes[lane].table.relocate(fingerprint, old, new));
+            last = Some((offset, new));
         }
-        let moved = ones(live).filter(|at| self.blocks.pages.get(number).holders(*at) & held != 0);
-        let moved = moved.fold(0u64, |moved, at| moved | 1 << at);
-        self.blocks.pages.bury(number, moved);
+        let moved = set_bits(live).filter(|offset| self.blocks.pages.get(page_id).owners(*offset) & live_lanes != 0);
+        let moved = moved.fold(0u64, |moved, offset| moved | 1 << offset);
+        self.blocks.pages.free_slots(page_id, moved);
         if live & !moved != 0 {
-            self.blocks.bury(number, live & !moved);
+            self.blocks.free_slots(page_id, live & !moved);
         }
     }
 
-    /// Sweeps this many pages.
-    fn sweep_some(&mut self, pages: usize) {
+    /// Clears retired lanes from up to `pages` pages.
+    fn sweep_pages(&mut self, pages: usize) {
         for _ in 0..pages {
-            if self.sweep.is_empty() {
-                ones(self.dying).for_each(|lane| self.lanes[lane].table = Table::default());
-                self.dying = std::mem::take(&mut self.queued);
-                if self.dying == 0 {
+            if self.sweep_range.is_empty() {
+                set_bits(self.sweeping).for_each(|lane| self.lanes[lane].table = SlotTable::default());
+                self.sweeping = std::mem::take(&mut self.sweep_pending);
+                if self.sweeping == 0 {
                     return;
                 }
-                self.sweep = 0..self.blocks.pages.numbers();
+                self.sweep_range = 0..self.blocks.pages.id_limit();
             }
-            let Some(number) = self.sweep.next() else { return };
-            let (gone, held) = (self.dying | self.queued, self.held());
-            let empty = self.blocks.pages.get_mut(number).map_or(0, |page| page.take_lanes(gone, held));
-            if empty != 0 {
-                self.blocks.bury(number, empty);
+            let Some(page_id) = self.sweep_range.next() else { return };
+            let (retired_lanes, live_lanes) = (self.sweeping | self.sweep_pending, self.live_lanes());
+            let unowned = self.blocks.pages.get_mut(page_id).map_or(0, |page| page.remove_lanes(retired_lanes, live_lanes));
+            if unowned != 0 {
+                self.blocks.free_slots(page_id, unowned);
             }
         }
-        if self.sweep.is_empty() {
-            ones(self.dying).for_each(|lane| self.lanes[lane].table = Table::default());
-            self.dying = 0;
+        if self.sweep_range.is_empty() {
+            set_bits(self.sweeping).for_each(|lane| self.lanes[lane].table = SlotTable::default());
+            self.sweeping = 0;
         }
     }
 
     pub(super) fn sweep_if_small(&mut self) {
-        if self.blocks.pages.numbers() <= SMALL {
+        if self.blocks.pages.id_limit() <= MAX_EAGER_SWEEP_PAGES {
             self.sweep_all();
         }
     }
 
-    /// Sweeps until no lane waits for it.
+    /// Sweeps all retired lanes, then compacts fully.
     pub(super) fn sweep_all(&mut self) {
-        while self.dying | self.queued != 0 {
-            self.sweep_some(SMALL as usize);
+        while self.sweeping | self.sweep_pending != 0 {
+            self.sweep_pages(MAX_EAGER_SWEEP_PAGES as usize);
         }
         while self.is_sparse() {
             self.compact(usize::MAX);
         }
     }
 
-    /// Nobody holds anything.
-    pub(super) fn forget_all(&mut self) {
-        self.blocks = super::blocks::Blocks::default();
-        self.lanes.iter_mut().for_each(|lane| lane.table = Table::default());
-        (self.dying, self.queued, self.clean, self.sweep) = (0, 0, 0, 0..0);
-        self.oldest.clear();
+    /// Releases all storage. The shard must have no entries.
+    pub(super) fn reset_storage(&mut self) {
+        self.blocks = super::blocks::BlockStore::default();
+        self.lanes.iter_mut().for_each(|lane| lane.table = SlotTable::default());
+        (self.sweeping, self.sweep_pending, self.compaction_cursor, self.sweep_range) = (0, 0, 0, 0..0);
+        self.eviction_queue.clear();
     }
 
-    /// Takes about `pairs` of a lane's oldest blocks away, those last that a look-up went through since this last came by;
-    /// in a page, the deepest first. How many went.
-    pub(super) fn evict(&mut self, lane: usize, pairs: usize) -> usize {
-        if self.oldest.len() > 2 * self.blocks.pages.count() || self.oldest.is_empty() {
-            self.list_pages();
+    /// Evicts about `max_entries` entries of `lane` by CLOCK (second chance): oldest page first,
+    /// deepest block first within a page. Returns the number evicted.
+    pub(super) fn evict(&mut self, lane: usize, max_entries: usize) -> usize {
+        if self.eviction_queue.len() > 2 * self.blocks.pages.count() || self.eviction_queue.is_empty() {
+            self.rebuild_eviction_queue();
         }
         let mut evicted = 0;
-        // Twice round at most: the first time round clears the marks of use.
-        for _ in 0..self.oldest.len() + 2 * (self.blocks.pages.count() + 1) {
-            if evicted >= pairs {
+        // Two passes suffice, because the first clears the reference bits.
+        for _ in 0..self.eviction_queue.len() + 2 * (self.blocks.pages.count() + 1) {
+            if evicted >= max_entries {
                 break;
             }
-            let Some((number, born)) = self.oldest.pop_front() else {
-                self.list_pages();
+            let Some((page_id, created_at)) = self.eviction_queue.pop_front() else {
+                self.rebuild_eviction_queue();
                 continue;
             };
-            if self.blocks.pages.get(number).born != born {
+            if self.blocks.pages.get(page_id).created_at != created_at {
                 continue;
             }
-            evicted += self.evict_from(number, lane, pairs - evicted);
-            if evicted >= pairs {
-                self.oldest.push_front((number, born));
+            evicted += self.evict_from(page_id, lane, max_entries - evicted);
+            if evicted >= max_entries {
+                self.eviction_queue.push_front((page_id, created_at));
             }
         }
-        self.pairs -= evicted;
-        self.tidy(evicted);
+        self.entries -= evicted;
+        self.run_maintenance(evicted);
         evicted
     }
 
-    /// The pages that exist, oldest first.
-    fn list_pages(&mut self) {
+    fn rebuild_eviction_queue(&mut self) {
         let pages = &self.blocks.pages;
-        let mut all: Vec<(u32, u32)> = (0..pages.numbers())
-            .filter(|number| pages.live_in(*number) > 0)
-            .map(|number| (number, pages.get(number).born))
+        let mut queue: Vec<(u32, u32)> = (0..pages.id_limit())
+            .filter(|page_id| pages.live_slots(*page_id) > 0)
+            .map(|page_id| (page_id, pages.get(page_id).created_at))
             .collect();
-        all.sort_unstable_by_key(|(_, born)| *born);
-        self.oldest = all.into();
+        queue.sort_unstable_by_key(|(_, created_at)| *created_at);
+        self.eviction_queue = queue.into();
     }
 
-    fn evict_from(&mut self, number: u32, lane: usize, most: usize) -> usize {
-        let (bit, held) = (1 << lane, self.held());
-        let Some(page) = self.blocks.pages.get_mut(number) else { return 0 };
-        let used = *page.touched.get_mut();
-        let (mut evicted, mut left, mut empty, mut seen) = (0, 0u64, 0u64, 0u64);
-        for at in (0..PAGE).rev() {
-            if evicted >= most {
+    fn evict_from(&mut self, page_id: u32, lane: usize, max_entries: usize) -> usize {
+        let (bit, live_lanes) = (1 << lane, self.live_lanes());
+        let Some(page) = self.blocks.pages.get_mut(page_id) else { return 0 };
+        let referenced = *page.referenced.get_mut();
+        let (mut evicted, mut removed, mut unowned, mut spared) = (0, 0u64, 0u64, 0u64);
+        for offset in (0..PAGE_SLOTS).rev() {
+            if evicted >= max_entries {
                 break;
             }
-            if page.holders(at) & bit == 0 {
+            if page.owners(offset) & bit == 0 {
                 continue;
             }
-            if used >> at & 1 == 1 {
-                seen |= 1 << at;
+            if referenced >> offset & 1 == 1 {
+                spared |= 1 << offset;
                 continue;
             }
             for tier in Tier::ALL {
-                if page.take(tier, at, bit) {
-                    let ledger = &mut self.lanes[lane].ledgers[tier as usize];
-                    ledger.blocks -= 1;
-                    ledger.digests.toggle(page.hashes[at]);
-                    self.lower -= usize::from(tier != Tier::Device);
+                if page.remove_owner(tier, offset, bit) {
+                    let summary = &mut self.lanes[lane].summaries[tier as usize];
+                    summary.blocks -= 1;
+                    summary.digests.toggle(page.hashes[offset]);
+                    self.offloaded -= usize::from(tier != Tier::Device);
                     evicted += 1;
                 }
             }
-            left |= 1 << at;
-            empty |= u64::from(page.holders(at) & held == 0) << at;
+            removed |= 1 << offset;
+            unowned |= u64::from(page.owners(offset) & live_lanes == 0) << offset;
         }
-        // Marks are cleared as the page is left behind, not while it is the next one to evict from.
-        if evicted < most {
-            *page.touched.get_mut() &= !seen;
+        // Clear reference bits only when the clock hand moves past this page.
+        if evicted < max_entries {
+            *page.referenced.get_mut() &= !spared;
         }
-        let page = self.blocks.pages.get(number);
-        for at in ones(left) {
-            let place = number * PAGE as u32 + at as u32;
-            self.lanes[lane].table.remove(Print::of(page.hashes[at]), place, &self.blocks.pages);
+        let page = self.blocks.pages.get(page_id);
+        for offset in set_bits(removed) {
+            let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
+            self.lanes[lane].table.remove(Fingerprint::from_hash(page.hashes[offset]), slot, &self.blocks.pages);
         }
-        if empty != 0 {
-            self.blocks.bury(number, empty);
+        if unowned != 0 {
+            self.blocks.free_slots(page_id, unowned);
         }
         evicted
     }
 
-    /// The lane with most pairs, and how many.
-    pub(super) fn largest(&self) -> Option<(usize, usize)> {
-        let blocks = |lane: usize| self.lanes[lane].ledgers.iter().map(|ledger| ledger.blocks).sum::<usize>();
-        ones(self.held()).map(|lane| (blocks(lane), lane)).max().map(|(blocks, lane)| (lane, blocks))
+    /// Returns the lane with the most entries and its entry count.
+    pub(super) fn largest_lane(&self) -> Option<(usize, usize)> {
+        let blocks = |lane: usize| self.lanes[lane].summaries.iter().map(|summary| summary.blocks).sum::<usize>();
+        set_bits(self.live_lanes()).map(|lane| (blocks(lane), lane)).max().map(|(blocks, lane)| (lane, blocks))
     }
 }

@@ -1,45 +1,47 @@
-//! From a block's hash to its place: buckets of one cache line, in segments that split and merge one at a time.
+//! Extendible hash table from block hash to page slot, with cache-line buckets.
 //!
-//! Called by the shard alone, which has one for each lane and one for the blocks where pieces begin: an event reads its own
-//! lane's, which is small enough to stay near. A bucket has ten entries: 8 bits of the hash to look for, 8 that choose its segment, and the
-//! place; whoever asks compares the whole hash there. Extendible hashing: a directory by the first bits points to segments of 32 buckets,
-//! so that growing and shrinking never touch more than one or two of them, mostly without reading a hash. An entry that does not fit goes to the next
-//! bucket, and every bucket counts the entries that went past it, so there are no graves and a miss reads one line.
-//! Bounds: 10 to 23 bytes an entry once there is more than one segment; a change costs one segment at most, and a merge a look through the directory.
+//! A directory indexed by the fingerprint's top bits points to segments of 32 buckets, so a resize
+//! touches at most two segments (a merge also scans the directory). A bucket has ten entries, each
+//! with an 8-bit tag, an 8-bit fingerprint prefix and a slot. The caller verifies the full hash at
+//! that slot.
+//!
+//! Collisions use linear probing with per-bucket overflow counts, so there are no tombstones and a
+//! miss usually reads one cache line. With multiple segments, an entry takes 10 to 23 bytes.
 
 use starling_ids::BlockHash;
 
 use super::prefetch::prefetch;
 
-/// Entries of a bucket: what fits in 64 bytes.
+/// Entries per 64-byte bucket.
 const WAYS: usize = 10;
-/// Buckets of a segment; a table of one segment may have fewer. A split goes through all of them while look-ups wait: some 5 µs.
-const SEGMENT: usize = 32;
-/// Buckets of an empty table.
-const SMALLEST: usize = 8;
-/// Entries of a segment's bucket, on the average, at which the segment splits: few buckets are full then.
-const FULL: usize = 6;
-/// The same for two segments together at which they merge.
-const MERGED: usize = 4;
-/// Entries of a segment below which it looks for another to merge with.
-const SPARSE: usize = MERGED / 2 * SEGMENT;
-/// Bits of the print that may choose the segment; beyond, entries go to the crowd.
-const DEPTH_MAX: u32 = 22;
+/// Buckets per segment; a single-segment table may have fewer. A split blocks lookups for about 5
+/// µs.
+const SEGMENT_BUCKETS: usize = 32;
+const MIN_BUCKETS: usize = 8;
+/// Average entries per bucket at which a segment splits. Few buckets overflow at this load.
+const SPLIT_LOAD: usize = 6;
+/// Maximum average entries per bucket after a merge.
+const MERGE_LOAD: usize = 4;
+/// A segment with fewer entries tries to merge with its buddy.
+const SPARSE_SEGMENT_LEN: usize = MERGE_LOAD / 2 * SEGMENT_BUCKETS;
+/// Maximum segment depth. Entries that would need a deeper split go to the stash.
+const MAX_DEPTH: u32 = 22;
 
-/// 64 bits of a hash, spread: the first choose the segment, the last the bucket, those between are kept in the entry.
+/// A 64-bit mix of a block hash. High bits select the segment, low bits the bucket, and bits 16 to
+/// 23 form the tag.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Print(u64);
+pub(super) struct Fingerprint(u64);
 
-impl Print {
-    pub(super) fn of(hash: BlockHash) -> Self {
-        // A widening product folded: every bit of the hash reaches every bit of the print, also when hashes are counted up.
+impl Fingerprint {
+    pub(super) fn from_hash(hash: BlockHash) -> Self {
+        // A folded multiply distributes even sequential hashes.
         let (high, low) = ((hash.0 >> 64) as u64 ^ 0x9e37_79b9_7f4a_7c15, hash.0 as u64 ^ 0xd1b5_4a32_d192_ed03);
         let product = u128::from(high) * u128::from(low);
         Self((product >> 64) as u64 ^ product as u64)
     }
 
-    /// What an entry keeps; never 0, which marks a free one.
-    fn mark(self) -> u8 {
+    /// Never 0, which marks a free entry.
+    fn tag(self) -> u8 {
         ((self.0 >> 16) as u8).max(1)
     }
 
@@ -52,149 +54,146 @@ impl Print {
 #[derive(Debug, Clone, Copy)]
 #[repr(C, align(64))]
 struct Bucket {
-    /// Marks of the entries, the first bits of their prints, then the two counts named below.
+    /// Ten tags, ten fingerprint prefixes, the overflow count and the displaced mask.
     bytes: [u8; 24],
-    places: [u32; WAYS],
+    slots: [u32; WAYS],
 }
 
-/// Where the first bits of the prints begin.
-const FIRST: usize = WAYS;
-/// Where the count of entries is that went past.
-const PAST: usize = 2 * WAYS;
-/// Where the set of entries is, bit by bit, that came from an earlier bucket; a free one is none of them.
-const STRAYS: usize = PAST + 2;
-/// Bits of a print that an entry keeps of its beginning.
-const FIRST_BITS: u32 = 8;
+const PREFIX_OFFSET: usize = WAYS;
+const OVERFLOW_OFFSET: usize = 2 * WAYS;
+/// Offset of the bitmask of entries that overflowed from an earlier bucket.
+const DISPLACED_OFFSET: usize = OVERFLOW_OFFSET + 2;
+/// Leading fingerprint bits stored per entry.
+const PREFIX_BITS: u32 = 8;
 
 impl Bucket {
-    const EMPTY: Self = Self { bytes: [0; 24], places: [0; WAYS] };
+    const EMPTY: Self = Self { bytes: [0; 24], slots: [0; WAYS] };
 
-    /// The entries with this mark, as bits that [`way`] reads.
+    /// Returns the bitmask of ways with this tag.
     #[inline]
-    fn with(&self, mark: u8) -> u32 {
+    fn match_tag(&self, tag: u8) -> u32 {
         let (head, _) = self.bytes.split_first_chunk().unwrap_or((&[0; 16], &[]));
-        same_bytes(head, mark) & ((1 << WAYS) - 1)
+        match_byte(head, tag) & ((1 << WAYS) - 1)
     }
 
-    /// Its entries: where each is.
-    fn taken(&self) -> impl Iterator<Item = usize> + use<> {
+    fn occupied_ways(&self) -> impl Iterator<Item = usize> + use<> {
         let bytes = self.bytes;
         (0..WAYS).filter(move |way| bytes[*way] != 0)
     }
 
-    /// What of an entry's print is known here, when it is at home in this bucket, the `at`th of its segment.
-    fn print(&self, way: usize, at: usize) -> Option<Print> {
-        let (mark, first) = (u64::from(self.bytes[way]), u64::from(self.bytes[FIRST + way]));
-        let strayed = self.number(STRAYS) >> way & 1 == 1;
-        (!strayed).then_some(Print(first << (64 - FIRST_BITS) | mark << 16 | at as u64))
+    /// Reconstructs an entry's partial fingerprint given this bucket's `index`. Returns `None` for
+    /// a displaced entry.
+    fn fingerprint(&self, way: usize, index: usize) -> Option<Fingerprint> {
+        let (tag, prefix) = (u64::from(self.bytes[way]), u64::from(self.bytes[PREFIX_OFFSET + way]));
+        let is_displaced = self.read_u16(DISPLACED_OFFSET) >> way & 1 == 1;
+        (!is_displaced).then_some(Fingerprint(prefix << (64 - PREFIX_BITS) | tag << 16 | index as u64))
     }
 
     #[inline]
-    fn set(&mut self, way: usize, print: Print, place: u32, strayed: bool) {
-        self.bytes[way] = print.mark();
-        self.bytes[FIRST + way] = (print.0 >> (64 - FIRST_BITS)) as u8;
-        self.places[way] = place;
-        if strayed {
-            self.set_number(STRAYS, self.number(STRAYS) | 1 << way);
+    fn set(&mut self, way: usize, fingerprint: Fingerprint, slot: u32, is_displaced: bool) {
+        self.bytes[way] = fingerprint.tag();
+        self.bytes[PREFIX_OFFSET + way] = (fingerprint.0 >> (64 - PREFIX_BITS)) as u8;
+        self.slots[way] = slot;
+        if is_displaced {
+            self.write_u16(DISPLACED_OFFSET, self.read_u16(DISPLACED_OFFSET) | 1 << way);
         }
     }
 
     #[inline]
     fn clear(&mut self, way: usize) {
         self.bytes[way] = 0;
-        let strays = self.number(STRAYS);
-        if strays != 0 {
-            self.set_number(STRAYS, strays & !(1 << way));
+        let displaced = self.read_u16(DISPLACED_OFFSET);
+        if displaced != 0 {
+            self.write_u16(DISPLACED_OFFSET, displaced & !(1 << way));
         }
     }
 
     #[inline]
-    fn number(&self, at: usize) -> u16 {
-        u16::from_le_bytes([self.bytes[at], self.bytes[at + 1]])
+    fn read_u16(&self, index: usize) -> u16 {
+        u16::from_le_bytes([self.bytes[index], self.bytes[index + 1]])
     }
 
     #[inline]
-    fn set_number(&mut self, at: usize, number: u16) {
-        [self.bytes[at], self.bytes[at + 1]] = number.to_le_bytes();
+    fn write_u16(&mut self, index: usize, value: u16) {
+        [self.bytes[index], self.bytes[index + 1]] = value.to_le_bytes();
     }
 
-    /// Entries that would be here or in an earlier bucket but lie in a later one; at its highest value it stays there.
+    /// Number of entries that probed past this bucket. Sticks at `u16::MAX`.
     #[inline]
-    fn past(&self) -> u16 {
-        self.number(PAST)
+    fn overflow_count(&self) -> u16 {
+        self.read_u16(OVERFLOW_OFFSET)
     }
 
-    fn pass(&mut self) {
-        self.set_number(PAST, self.past().saturating_add(1));
+    fn increment_overflow(&mut self) {
+        self.write_u16(OVERFLOW_OFFSET, self.overflow_count().saturating_add(1));
     }
 
-    /// Takes out the entries that came from an earlier bucket.
-    fn expel(&mut self, out: &mut Strays) {
-        let strays = self.number(STRAYS);
-        for way in (0..WAYS).filter(|way| strays >> way & 1 == 1) {
+    /// Removes the entries that overflowed from an earlier bucket.
+    fn drain_displaced(&mut self, out: &mut DisplacedSlots) {
+        let displaced = self.read_u16(DISPLACED_OFFSET);
+        for way in (0..WAYS).filter(|way| displaced >> way & 1 == 1) {
             self.bytes[way] = 0;
-            out.push(self.places[way]);
+            out.push(self.slots[way]);
         }
-        self.set_number(STRAYS, 0);
-        self.set_number(PAST, 0);
+        self.write_u16(DISPLACED_OFFSET, 0);
+        self.write_u16(OVERFLOW_OFFSET, 0);
     }
 
-    /// Takes out the entries whose print has a certain one of its first bits set; a bucket of these alone. It has no strays.
+    /// Moves entries with prefix bit `depth` set into a new bucket. Displaced entries must be
+    /// drained first.
     fn split_off(&mut self, depth: u32) -> Self {
-        let mut off = *self;
-        let shift = FIRST_BITS - 1 - depth;
+        let mut sibling = *self;
+        let shift = PREFIX_BITS - 1 - depth;
         for way in 0..WAYS {
-            let goes = (self.bytes[FIRST + way] >> shift & 1).wrapping_neg();
-            off.bytes[way] &= goes;
-            self.bytes[way] &= !goes;
+            let move_mask = (self.bytes[PREFIX_OFFSET + way] >> shift & 1).wrapping_neg();
+            sibling.bytes[way] &= move_mask;
+            self.bytes[way] &= !move_mask;
         }
-        off
+        sibling
     }
 
-    /// How many entries it has.
     fn count(&self) -> u32 {
-        WAYS as u32 - self.with(0).count_ones()
+        WAYS as u32 - self.match_tag(0).count_ones()
     }
 
-    fn unpass(&mut self) {
-        // One that has reached its highest value has lost count.
-        if (1..u16::MAX).contains(&self.past()) {
-            self.set_number(PAST, self.past() - 1);
+    fn decrement_overflow(&mut self) {
+        // A saturated count is no longer exact and must not decrease.
+        if (1..u16::MAX).contains(&self.overflow_count()) {
+            self.write_u16(OVERFLOW_OFFSET, self.overflow_count() - 1);
         }
     }
 }
 
-/// A bit for each byte that is this one, the first byte's lowest.
+/// Returns a mask with bit `i` set where `bytes[i] == needle`.
 #[inline]
 #[allow(unused_unsafe, reason = "compilers differ in whether the target's own features need it")]
-fn same_bytes(bytes: &[u8; 16], one: u8) -> u32 {
+fn match_byte(bytes: &[u8; 16], needle: u8) -> u32 {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::x86_64::_mm_cmpeq_epi8;
         use std::arch::x86_64::_mm_movemask_epi8;
         use std::arch::x86_64::_mm_set_epi64x;
         use std::arch::x86_64::_mm_set1_epi8;
-        let all = u128::from_le_bytes(*bytes);
-        let (high, low) = ((all >> 64) as i64, all as i64);
+        let packed = u128::from_le_bytes(*bytes);
+        let (high, low) = ((packed >> 64) as i64, packed as i64);
         // SAFETY: these instructions are part of every x86-64 processor, and they read no memory.
-        let same = unsafe { _mm_movemask_epi8(_mm_cmpeq_epi8(_mm_set_epi64x(high, low), _mm_set1_epi8(one as i8))) };
-        same as u32
+        let matches = unsafe { _mm_movemask_epi8(_mm_cmpeq_epi8(_mm_set_epi64x(high, low), _mm_set1_epi8(needle as i8))) };
+        matches as u32
     }
     #[cfg(not(target_arch = "x86_64"))]
     {
-        bytes.iter().enumerate().fold(0, |found, (at, byte)| found | u32::from(*byte == one) << at)
+        bytes.iter().enumerate().fold(0, |found, (at, byte)| found | u32::from(*byte == needle) << at)
     }
 }
 
-/// The entry that the lowest bit of [`Bucket::with`] stands for.
+/// Returns the lowest way in a [`Bucket::match_tag`] mask.
 #[inline]
-fn way(found: u32) -> usize {
+fn first_way(found: u32) -> usize {
     (found.trailing_zeros() as usize).min(WAYS - 1)
 }
 
-/// Where an entry is.
 #[derive(Debug, Clone, Copy)]
-struct Found {
+struct EntryPosition {
     segment: usize,
     bucket: usize,
     way: usize,
@@ -202,10 +201,10 @@ struct Found {
 
 #[derive(Debug)]
 struct Segment {
-    /// As many as the table's mask says: a power of two.
+    /// The length is the table's `mask + 1`, a power of two.
     buckets: Box<[Bucket]>,
     len: u32,
-    /// Bits of the print that all its entries share.
+    /// Local depth: the number of leading fingerprint bits that all entries share.
     depth: u32,
 }
 
@@ -215,344 +214,340 @@ impl Segment {
     }
 }
 
-/// What was in a segment. No memory is asked for: look-ups wait.
-struct Taken {
-    prints: [Option<Print>; SEGMENT * WAYS],
-    places: [u32; SEGMENT * WAYS],
+/// Entries of a drained segment. Fixed-size to avoid allocating under the write lock.
+struct DrainedEntries {
+    fingerprints: [Option<Fingerprint>; SEGMENT_BUCKETS * WAYS],
+    slots: [u32; SEGMENT_BUCKETS * WAYS],
     len: usize,
 }
 
-impl Taken {
-    fn iter(&self) -> impl Iterator<Item = (Print, u32)> {
-        self.prints[..self.len].iter().flatten().copied().zip(self.places[..self.len].iter().copied())
+impl DrainedEntries {
+    fn iter(&self) -> impl Iterator<Item = (Fingerprint, u32)> {
+        self.fingerprints[..self.len].iter().flatten().copied().zip(self.slots[..self.len].iter().copied())
     }
 }
 
-/// Places of entries that wait to be put in again. No memory is asked for: look-ups wait.
-struct Strays {
-    places: [u32; SEGMENT * WAYS],
+/// Slots awaiting reinsertion. Fixed-size to avoid allocating under the write lock.
+struct DisplacedSlots {
+    slots: [u32; SEGMENT_BUCKETS * WAYS],
     len: usize,
 }
 
-impl Strays {
-    const NONE: Self = Self { places: [0; SEGMENT * WAYS], len: 0 };
+impl DisplacedSlots {
+    const EMPTY: Self = Self { slots: [0; SEGMENT_BUCKETS * WAYS], len: 0 };
 
-    fn push(&mut self, place: u32) {
-        if let Some(free) = self.places.get_mut(self.len) {
-            *free = place;
+    fn push(&mut self, slot: u32) {
+        if let Some(free) = self.slots.get_mut(self.len) {
+            *free = slot;
             self.len += 1;
         }
     }
 }
 
-/// Where the whole hashes are.
-pub(super) trait Hashes {
-    /// The hash at a place.
-    fn hash(&self, place: u32) -> BlockHash;
-    /// Fetches it ahead of its use.
-    fn warm(&self, place: u32);
+/// Provides the full hashes, which the table does not store, for rehashing.
+pub(super) trait HashSource {
+    fn hash(&self, slot: u32) -> BlockHash;
+    fn prefetch(&self, slot: u32);
 }
 
-/// See the module. Hashes are read from the places when a segment is split or merged.
+/// Maps fingerprints to page slots.
 #[derive(Debug)]
-pub(super) struct Table {
-    /// By the first `bits` bits of the print: which segment.
+pub(super) struct SlotTable {
+    /// Segment indices, keyed by the top `global_depth` fingerprint bits.
     directory: Vec<u32>,
-    bits: u32,
-    /// Buckets of a segment, less one.
+    global_depth: u32,
+    /// Buckets per segment minus one.
     mask: usize,
     segments: Vec<Segment>,
-    /// Entries that more others agree with than chance allows: made-up hashes cost a search here, nothing else.
-    crowd: Vec<(Print, u32)>,
+    /// Entries with improbably many collisions. Adversarial hashes cost a linear search here
+    /// instead of unbounded directory growth.
+    stash: Vec<(Fingerprint, u32)>,
     len: usize,
 }
 
-impl Default for Table {
+impl Default for SlotTable {
     fn default() -> Self {
         Self {
             directory: vec![0],
-            bits: 0,
-            mask: SMALLEST - 1,
-            segments: vec![Segment::new(SMALLEST, 0)],
-            crowd: Vec::new(),
+            global_depth: 0,
+            mask: MIN_BUCKETS - 1,
+            segments: vec![Segment::new(MIN_BUCKETS, 0)],
+            stash: Vec::new(),
             len: 0,
         }
     }
 }
 
-impl Table {
+impl SlotTable {
     #[inline]
-    fn slot(&self, print: Print) -> usize {
-        (print.0 >> 1 >> (63 - self.bits)) as usize
+    fn directory_index(&self, fingerprint: Fingerprint) -> usize {
+        (fingerprint.0 >> 1 >> (63 - self.global_depth)) as usize
     }
 
     #[inline]
-    fn segment_of(&self, print: Print) -> usize {
-        self.directory[self.slot(print)] as usize
+    fn segment_of(&self, fingerprint: Fingerprint) -> usize {
+        self.directory[self.directory_index(fingerprint)] as usize
     }
 
-    /// Fetches what a later look-up of this print reads first.
     #[inline]
-    pub(super) fn warm(&self, print: Print) {
-        prefetch(self.home(print));
+    pub(super) fn prefetch(&self, fingerprint: Fingerprint) {
+        prefetch(self.home_bucket(fingerprint));
     }
 
-    /// The bucket at which a print's entries begin.
     #[inline]
-    fn home(&self, print: Print) -> &Bucket {
-        &self.segments[self.segment_of(print)].buckets[print.bucket(self.mask)]
+    fn home_bucket(&self, fingerprint: Fingerprint) -> &Bucket {
+        &self.segments[self.segment_of(fingerprint)].buckets[fingerprint.bucket(self.mask)]
     }
 
-    /// True when there is no entry like this; false says nothing.
+    /// Checks only the home bucket, so `false` is inconclusive.
     #[inline]
-    pub(super) fn lacks(&self, print: Print) -> bool {
-        let bucket = self.home(print);
-        bucket.with(print.mark()) == 0 && bucket.past() == 0 && self.crowd.is_empty()
+    pub(super) fn is_definitely_absent(&self, fingerprint: Fingerprint) -> bool {
+        let bucket = self.home_bucket(fingerprint);
+        bucket.match_tag(fingerprint.tag()) == 0 && bucket.overflow_count() == 0 && self.stash.is_empty()
     }
 
-    /// A place that may well be this print's: one that its first bucket has with the same mark. Nothing but that bucket is read.
+    /// Returns the first slot with a matching tag in the home bucket. May be a false positive.
     #[inline]
-    pub(super) fn guess(&self, print: Print) -> Option<u32> {
-        let bucket = self.home(print);
-        let found = bucket.with(print.mark());
-        (found != 0).then(|| bucket.places[way(found)])
+    pub(super) fn probe_unverified(&self, fingerprint: Fingerprint) -> Option<u32> {
+        let bucket = self.home_bucket(fingerprint);
+        let found = bucket.match_tag(fingerprint.tag());
+        (found != 0).then(|| bucket.slots[first_way(found)])
     }
 
-    /// The place that `is` accepts among those with this print.
+    /// Returns the first candidate slot that satisfies `is_match`.
     #[inline]
-    pub(super) fn probe(&self, print: Print, is: impl Fn(u32) -> bool) -> Option<u32> {
-        if let Some(found) = self.find(print, &is) {
-            return Some(self.segments[found.segment].buckets[found.bucket].places[found.way]);
+    pub(super) fn probe(&self, fingerprint: Fingerprint, is_match: impl Fn(u32) -> bool) -> Option<u32> {
+        if let Some(found) = self.find(fingerprint, &is_match) {
+            return Some(self.segments[found.segment].buckets[found.bucket].slots[found.way]);
         }
-        self.crowd.iter().find(|(other, place)| *other == print && is(*place)).map(|(_, place)| *place)
+        self.stash.iter().find(|(other, slot)| *other == fingerprint && is_match(*slot)).map(|(_, slot)| *slot)
     }
 
     #[inline]
-    fn find(&self, print: Print, is: impl Fn(u32) -> bool) -> Option<Found> {
-        let segment = self.segment_of(print);
+    fn find(&self, fingerprint: Fingerprint, is_match: impl Fn(u32) -> bool) -> Option<EntryPosition> {
+        let segment = self.segment_of(fingerprint);
         let buckets = &self.segments[segment].buckets;
-        let mut at = print.bucket(self.mask);
+        let mut index = fingerprint.bucket(self.mask);
         for _ in 0..=self.mask {
-            let bucket = &buckets[at];
-            let mut found = bucket.with(print.mark());
+            let bucket = &buckets[index];
+            let mut found = bucket.match_tag(fingerprint.tag());
             while found != 0 {
-                let way = way(found);
-                if is(bucket.places[way]) {
-                    return Some(Found { segment, bucket: at, way });
+                let way = first_way(found);
+                if is_match(bucket.slots[way]) {
+                    return Some(EntryPosition { segment, bucket: index, way });
                 }
                 found &= found - 1;
             }
-            if bucket.past() == 0 {
+            if bucket.overflow_count() == 0 {
                 return None;
             }
-            at = (at + 1) & self.mask;
+            index = (index + 1) & self.mask;
         }
         None
     }
 
-    /// Puts an entry in that is not there.
+    /// Inserts an entry, which must not already be present.
     #[inline]
-    pub(super) fn insert(&mut self, print: Print, place: u32, hashes: &impl Hashes) {
+    pub(super) fn insert(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
         self.len += 1;
-        let (at, mask) = (self.segment_of(print), self.mask);
-        let segment = &mut self.segments[at];
-        let bucket = &mut segment.buckets[print.bucket(mask)];
-        let free = bucket.with(0);
-        // Nearly always.
-        if free != 0 && segment.len as usize <= FULL * mask {
+        let (index, mask) = (self.segment_of(fingerprint), self.mask);
+        let segment = &mut self.segments[index];
+        let bucket = &mut segment.buckets[fingerprint.bucket(mask)];
+        let free = bucket.match_tag(0);
+        if free != 0 && segment.len as usize <= SPLIT_LOAD * mask {
             segment.len += 1;
-            return bucket.set(way(free), print, place, false);
+            return bucket.set(first_way(free), fingerprint, slot, false);
         }
-        self.insert_crowded(print, place, hashes);
+        self.insert_slow(fingerprint, slot, hashes);
     }
 
-    /// The same where the bucket or the segment is full.
+    /// Handles a full home bucket or segment.
     #[cold]
-    fn insert_crowded(&mut self, print: Print, place: u32, hashes: &impl Hashes) {
-        let mut segment = self.segment_of(print);
-        while self.segments[segment].len as usize > FULL * self.mask {
-            if !self.grow(segment, print, hashes) {
-                self.crowd.push((print, place));
+    fn insert_slow(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
+        let mut segment = self.segment_of(fingerprint);
+        while self.segments[segment].len as usize > SPLIT_LOAD * self.mask {
+            if !self.grow(segment, fingerprint, hashes) {
+                self.stash.push((fingerprint, slot));
                 return;
             }
-            segment = self.segment_of(print);
+            segment = self.segment_of(fingerprint);
         }
-        self.put(segment, print, place);
+        self.insert_into_segment(segment, fingerprint, slot);
     }
 
-    /// Puts an entry into a segment that has room.
+    /// The segment must have a free entry.
     #[inline]
-    fn put(&mut self, segment: usize, print: Print, place: u32) {
+    fn insert_into_segment(&mut self, segment: usize, fingerprint: Fingerprint, slot: u32) {
         let segment = &mut self.segments[segment];
         segment.len += 1;
-        let home = print.bucket(self.mask);
-        let mut at = home;
+        let home = fingerprint.bucket(self.mask);
+        let mut index = home;
         loop {
-            let bucket = &mut segment.buckets[at];
-            let free = bucket.with(0);
+            let bucket = &mut segment.buckets[index];
+            let free = bucket.match_tag(0);
             if free != 0 {
-                return bucket.set(way(free), print, place, at != home);
+                return bucket.set(first_way(free), fingerprint, slot, index != home);
             }
-            bucket.pass();
-            at = (at + 1) & self.mask;
+            bucket.increment_overflow();
+            index = (index + 1) & self.mask;
         }
     }
 
-    /// Takes an entry out; one that is not there changes nothing.
+    /// Removes an entry if present.
     #[inline]
-    pub(super) fn remove(&mut self, print: Print, place: u32, hashes: &impl Hashes) {
-        let (at, mask) = (self.segment_of(print), self.mask);
-        let segment = &mut self.segments[at];
-        let bucket = &mut segment.buckets[print.bucket(mask)];
-        let found = bucket.with(print.mark());
-        let way = way(found);
-        // Nearly always.
-        if found != 0 && bucket.places[way] == place && segment.len as usize > SPARSE {
+    pub(super) fn remove(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
+        let (index, mask) = (self.segment_of(fingerprint), self.mask);
+        let segment = &mut self.segments[index];
+        let bucket = &mut segment.buckets[fingerprint.bucket(mask)];
+        let found = bucket.match_tag(fingerprint.tag());
+        let way = first_way(found);
+        if found != 0 && bucket.slots[way] == slot && segment.len as usize > SPARSE_SEGMENT_LEN {
             bucket.clear(way);
             segment.len -= 1;
             self.len -= 1;
             return;
         }
-        self.remove_sparse(print, place, hashes);
+        self.remove_slow(fingerprint, slot, hashes);
     }
 
-    /// The same where the entry is somewhere else or few are left.
+    /// Handles displaced or stashed entries and merges sparse segments.
     #[cold]
-    fn remove_sparse(&mut self, print: Print, place: u32, hashes: &impl Hashes) {
-        let Some(found) = self.find(print, |other| other == place) else {
-            let at = self.crowd.iter().position(|entry| *entry == (print, place));
-            self.len -= usize::from(at.is_some());
-            at.map(|at| self.crowd.swap_remove(at));
+    fn remove_slow(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
+        let Some(found) = self.find(fingerprint, |other| other == slot) else {
+            let index = self.stash.iter().position(|entry| *entry == (fingerprint, slot));
+            self.len -= usize::from(index.is_some());
+            index.map(|index| self.stash.swap_remove(index));
             return;
         };
         let Segment { buckets, len, depth } = &mut self.segments[found.segment];
         buckets[found.bucket].clear(found.way);
-        let mut at = print.bucket(self.mask);
-        while at != found.bucket {
-            buckets[at].unpass();
-            at = (at + 1) & self.mask;
+        let mut index = fingerprint.bucket(self.mask);
+        while index != found.bucket {
+            buckets[index].decrement_overflow();
+            index = (index + 1) & self.mask;
         }
         self.len -= 1;
         *len -= 1;
-        if *depth > 0 && (*len as usize) < SPARSE {
-            self.merge(found.segment, print, hashes);
+        if *depth > 0 && (*len as usize) < SPARSE_SEGMENT_LEN {
+            self.merge(found.segment, fingerprint, hashes);
         } else if self.len == 0 {
             *self = Self::default();
         }
     }
 
-    /// The block at `old` is at `new` now.
-    pub(super) fn relocate(&mut self, print: Print, old: u32, new: u32) {
-        if let Some(found) = self.find(print, |place| place == old) {
-            self.segments[found.segment].buckets[found.bucket].places[found.way] = new;
-        } else if let Some(entry) = self.crowd.iter_mut().find(|entry| **entry == (print, old)) {
+    /// Repoints an entry from slot `old` to slot `new`.
+    pub(super) fn relocate(&mut self, fingerprint: Fingerprint, old: u32, new: u32) {
+        if let Some(found) = self.find(fingerprint, |slot| slot == old) {
+            self.segments[found.segment].buckets[found.bucket].slots[found.way] = new;
+        } else if let Some(entry) = self.stash.iter_mut().find(|entry| **entry == (fingerprint, old)) {
             entry.1 = new;
         }
     }
 
-    /// Makes a full segment two, or the only one larger; false when its entries agree in far more bits than chance allows.
+    /// Splits a full segment, or doubles an undersized one. Returns `false` if the segment is
+    /// already improbably deep for the table's size.
     #[cold]
-    fn grow(&mut self, segment: usize, print: Print, hashes: &impl Hashes) -> bool {
-        if self.mask + 1 < SEGMENT {
-            // The bucket of each takes one more bit.
-            let entries = self.take(segment, false, hashes);
+    fn grow(&mut self, segment: usize, fingerprint: Fingerprint, hashes: &impl HashSource) -> bool {
+        if self.mask + 1 < SEGMENT_BUCKETS {
+            // The bucket index gains a bit, which requires full fingerprints.
+            let entries = self.drain_segment(segment, false, hashes);
             self.mask = 2 * self.mask + 1;
             self.segments[segment] = Segment::new(self.mask + 1, 0);
-            entries.iter().for_each(|(print, place)| self.put(segment, print, place));
+            entries.iter().for_each(|(fingerprint, slot)| self.insert_into_segment(segment, fingerprint, slot));
             return true;
         }
         let depth = self.segments[segment].depth;
-        if depth >= ((self.len / (FULL * SEGMENT) + 1).ilog2() + 4).min(DEPTH_MAX) {
+        if depth >= ((self.len / (SPLIT_LOAD * SEGMENT_BUCKETS) + 1).ilog2() + 4).min(MAX_DEPTH) {
             return false;
         }
-        if depth == self.bits {
+        if depth == self.global_depth {
             self.directory = self.directory.iter().flat_map(|segment| [*segment, *segment]).collect();
-            self.bits += 1;
+            self.global_depth += 1;
         }
         let other = self.segments.len();
-        self.segments.push(Segment::new(SEGMENT, depth + 1));
-        let span = 1usize << (self.bits - depth);
-        let begin = self.slot(print) & !(span - 1);
-        self.directory[begin + span / 2..begin + span].fill(other as u32);
-        if depth < FIRST_BITS {
+        self.segments.push(Segment::new(SEGMENT_BUCKETS, depth + 1));
+        let span = 1usize << (self.global_depth - depth);
+        let start = self.directory_index(fingerprint) & !(span - 1);
+        self.directory[start + span / 2..start + span].fill(other as u32);
+        if depth < PREFIX_BITS {
             self.split(segment, other, hashes);
         } else {
-            let entries = self.take(segment, false, hashes);
+            let entries = self.drain_segment(segment, false, hashes);
             self.segments[segment].depth = depth + 1;
-            for (print, place) in entries.iter() {
-                self.put(self.segment_of(print), print, place);
+            for (fingerprint, slot) in entries.iter() {
+                self.insert_into_segment(self.segment_of(fingerprint), fingerprint, slot);
             }
         }
         true
     }
 
-    /// Moves what the directory now gives to an empty segment there, bucket by bucket: where an entry is in its segment stays
-    /// as it was, and the bit that decides is kept beside it. Only the few that are not in their own bucket are put in anew.
-    fn split(&mut self, segment: usize, other: usize, hashes: &impl Hashes) {
+    /// Splits `segment` into the empty segment `other` using the stored prefixes. Entries keep
+    /// their bucket and way; only displaced ones are rehashed.
+    fn split(&mut self, segment: usize, other: usize, hashes: &impl HashSource) {
         let depth = self.segments[segment].depth;
-        let mut strays = Strays::NONE;
+        let mut displaced = DisplacedSlots::EMPTY;
         let (before, after) = self.segments.split_at_mut(other);
         let (Some(from), Some(to)) = (before.get_mut(segment), after.first_mut()) else { return };
-        for (bucket, off) in from.buckets.iter_mut().zip(&mut to.buckets) {
-            if bucket.number(STRAYS) | bucket.past() != 0 {
-                bucket.expel(&mut strays);
+        for (bucket, sibling) in from.buckets.iter_mut().zip(&mut to.buckets) {
+            if bucket.read_u16(DISPLACED_OFFSET) | bucket.overflow_count() != 0 {
+                bucket.drain_displaced(&mut displaced);
             }
-            *off = bucket.split_off(depth);
-            to.len += off.count();
+            *sibling = bucket.split_off(depth);
+            to.len += sibling.count();
         }
-        from.len -= to.len + strays.len as u32;
+        from.len -= to.len + displaced.len as u32;
         from.depth = depth + 1;
-        let strays = &strays.places[..strays.len];
-        strays.iter().for_each(|place| hashes.warm(*place));
-        for place in strays {
-            let print = Print::of(hashes.hash(*place));
-            self.put(self.segment_of(print), print, *place);
+        let displaced = &displaced.slots[..displaced.len];
+        displaced.iter().for_each(|slot| hashes.prefetch(*slot));
+        for slot in displaced {
+            let fingerprint = Fingerprint::from_hash(hashes.hash(*slot));
+            self.insert_into_segment(self.segment_of(fingerprint), fingerprint, *slot);
         }
     }
 
-    /// Empties a segment; its entries with their prints, of which no more bits are right than the first, the mark and the
-    /// bucket where `known` says that these are enough.
-    fn take(&mut self, segment: usize, known: bool, hashes: &impl Hashes) -> Taken {
+    /// Removes and returns a segment's entries. With `allow_partial`, only the prefix, tag and
+    /// bucket bits of each fingerprint are valid, which avoids most rehashing.
+    fn drain_segment(&mut self, segment: usize, allow_partial: bool, hashes: &impl HashSource) -> DrainedEntries {
         let Segment { buckets, len, .. } = &mut self.segments[segment];
-        let mut taken = Taken { prints: [None; SEGMENT * WAYS], places: [0; SEGMENT * WAYS], len: 0 };
-        for (at, bucket) in buckets.iter().enumerate() {
-            for way in bucket.taken() {
-                taken.prints[taken.len] = bucket.print(way, at).filter(|_| known);
-                taken.places[taken.len] = bucket.places[way];
-                taken.len += 1;
+        let mut drained = DrainedEntries { fingerprints: [None; SEGMENT_BUCKETS * WAYS], slots: [0; SEGMENT_BUCKETS * WAYS], len: 0 };
+        for (index, bucket) in buckets.iter().enumerate() {
+            for way in bucket.occupied_ways() {
+                drained.fingerprints[drained.len] = bucket.fingerprint(way, index).filter(|_| allow_partial);
+                drained.slots[drained.len] = bucket.slots[way];
+                drained.len += 1;
             }
         }
-        let unknown = |at: &usize| taken.prints[*at].is_none();
-        (0..taken.len).filter(unknown).for_each(|at| hashes.warm(taken.places[at]));
-        for at in 0..taken.len {
-            taken.prints[at].get_or_insert_with(|| Print::of(hashes.hash(taken.places[at])));
+        let needs_rehash = |index: &usize| drained.fingerprints[*index].is_none();
+        (0..drained.len).filter(needs_rehash).for_each(|index| hashes.prefetch(drained.slots[index]));
+        for index in 0..drained.len {
+            drained.fingerprints[index].get_or_insert_with(|| Fingerprint::from_hash(hashes.hash(drained.slots[index])));
         }
         buckets.fill(Bucket::EMPTY);
         *len = 0;
-        taken
+        drained
     }
 
-    /// Joins a segment with the one it was split from, when both are nearly empty. The last one takes the free place.
+    /// Merges a segment with its buddy if both are sparse.
     #[cold]
-    fn merge(&mut self, segment: usize, print: Print, hashes: &impl Hashes) {
+    fn merge(&mut self, segment: usize, fingerprint: Fingerprint, hashes: &impl HashSource) {
         let depth = self.segments[segment].depth;
-        let span = 1usize << (self.bits - depth);
-        let begin = self.slot(print) & !(span - 1);
-        let other = self.directory[begin ^ span] as usize;
-        let together = (self.segments[segment].len + self.segments[other].len) as usize;
-        if self.segments[other].depth != depth || together > MERGED * SEGMENT {
+        let span = 1usize << (self.global_depth - depth);
+        let start = self.directory_index(fingerprint) & !(span - 1);
+        let other = self.directory[start ^ span] as usize;
+        let combined_len = (self.segments[segment].len + self.segments[other].len) as usize;
+        if self.segments[other].depth != depth || combined_len > MERGE_LOAD * SEGMENT_BUCKETS {
             return;
         }
-        let entries = self.take(other, true, hashes);
-        let both = begin & !(2 * span - 1);
-        self.directory[both..both + 2 * span].fill(segment as u32);
+        let entries = self.drain_segment(other, true, hashes);
+        let merged_start = start & !(2 * span - 1);
+        self.directory[merged_start..merged_start + 2 * span].fill(segment as u32);
         self.segments[segment].depth = depth - 1;
-        entries.iter().for_each(|(print, place)| self.put(segment, print, place));
+        entries.iter().for_each(|(fingerprint, slot)| self.insert_into_segment(segment, fingerprint, slot));
         self.drop_segment(other);
-        self.halve();
+        self.shrink_directory();
     }
 
-    /// The last segment moves to the place of an empty one.
+    /// Swap-removes an empty segment and updates the directory.
     fn drop_segment(&mut self, empty: usize) {
         let last = self.segments.len() - 1;
         self.directory
@@ -562,38 +557,35 @@ impl Table {
         self.segments.swap_remove(empty);
     }
 
-    /// Gives back half of the directory while no segment needs all of its bits.
-    fn halve(&mut self) {
-        while self.bits > 0 && self.segments.len() * 4 <= self.directory.len() {
-            if self.segments.iter().any(|segment| segment.depth == self.bits) {
+    /// Halves the directory while no segment is at the global depth.
+    fn shrink_directory(&mut self) {
+        while self.global_depth > 0 && self.segments.len() * 4 <= self.directory.len() {
+            if self.segments.iter().any(|segment| segment.depth == self.global_depth) {
                 return;
             }
             self.directory = self.directory.iter().step_by(2).copied().collect();
-            self.bits -= 1;
+            self.global_depth -= 1;
         }
     }
 
-    /// The places of all entries.
-    pub(super) fn places(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
         let buckets = self.segments.iter().flat_map(|segment| segment.buckets.iter());
-        let taken = |bucket: &Bucket| {
-            let places = bucket.places;
-            bucket.taken().map(move |way| places[way])
+        let occupied_slots = |bucket: &Bucket| {
+            let slots = bucket.slots;
+            bucket.occupied_ways().map(move |way| slots[way])
         };
-        buckets.flat_map(taken).chain(self.crowd.iter().map(|(_, place)| *place))
+        buckets.flat_map(occupied_slots).chain(self.stash.iter().map(|(_, slot)| *slot))
     }
 
-    /// Entries.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Bytes, from capacities.
     pub(super) fn heap_bytes(&self) -> usize {
         self.segments.len() * (self.mask + 1) * std::mem::size_of::<Bucket>()
             + self.directory.capacity() * 4
             + self.segments.capacity() * std::mem::size_of::<Segment>()
-            + self.crowd.capacity() * std::mem::size_of::<(Print, u32)>()
+            + self.stash.capacity() * std::mem::size_of::<(Fingerprint, u32)>()
     }
 }
 
@@ -605,84 +597,84 @@ mod tests {
 
     use super::*;
 
-    fn hash(place: u32) -> BlockHash {
-        BlockHash(u128::from(place) << 64)
+    fn hash(slot: u32) -> BlockHash {
+        BlockHash(u128::from(slot) << 64)
     }
 
-    fn print(place: u32) -> Print {
-        Print::of(hash(place))
+    fn fingerprint(slot: u32) -> Fingerprint {
+        Fingerprint::from_hash(hash(slot))
     }
 
-    /// Hashes made of places.
-    struct Made(fn(u32) -> BlockHash);
+    /// Derives each hash from its slot.
+    struct FnHashSource(fn(u32) -> BlockHash);
 
-    impl Hashes for Made {
-        fn hash(&self, place: u32) -> BlockHash {
-            (self.0)(place)
+    impl HashSource for FnHashSource {
+        fn hash(&self, slot: u32) -> BlockHash {
+            (self.0)(slot)
         }
 
-        fn warm(&self, _place: u32) {}
+        fn prefetch(&self, _place: u32) {}
     }
 
     #[test]
-    fn grows_and_gives_everything_back() {
-        let mut table = Table::default();
+    fn grows_and_releases_memory() {
+        let mut table = SlotTable::default();
         let empty = table.heap_bytes();
-        let many = 200_000u32;
+        let count = 200_000u32;
         let mut worst = 0;
-        for place in 0..many {
-            table.insert(print(place), place, &Made(hash));
-            if place > 20_000 && place % 1_000 == 0 {
-                worst = worst.max(table.heap_bytes() / place as usize);
+        for slot in 0..count {
+            table.insert(fingerprint(slot), slot, &FnHashSource(hash));
+            if slot > 20_000 && slot % 1_000 == 0 {
+                worst = worst.max(table.heap_bytes() / slot as usize);
             }
         }
         assert!(worst < 26, "{worst}");
-        for place in 0..many {
-            assert_eq!(table.probe(print(place), |found| found == place), Some(place));
+        for slot in 0..count {
+            assert_eq!(table.probe(fingerprint(slot), |found| found == slot), Some(slot));
         }
-        for place in 0..many {
-            table.remove(print(place), place, &Made(hash));
+        for slot in 0..count {
+            table.remove(fingerprint(slot), slot, &FnHashSource(hash));
         }
         assert_eq!(table.len(), 0);
         assert!(table.heap_bytes() <= 3 * empty, "{} of {empty}", table.heap_bytes());
     }
 
     #[test]
-    fn hashes_made_to_collide_cost_their_segment_and_stay_exact() {
-        let mut table = Table::default();
-        // One print for all: the worst there is.
-        let same = Made(|_| BlockHash(7));
-        let print = Print::of(BlockHash(7));
-        for place in 0..3_000 {
-            table.insert(print, place, &same);
+    fn colliding_hashes_stay_correct_with_bounded_directory() {
+        let mut table = SlotTable::default();
+        // Worst case: all entries share one fingerprint.
+        let matches = FnHashSource(|_| BlockHash(7));
+        let fingerprint = Fingerprint::from_hash(BlockHash(7));
+        for slot in 0..3_000 {
+            table.insert(fingerprint, slot, &matches);
         }
         assert!(table.directory.len() <= 256, "{}", table.directory.len());
-        assert_eq!(table.probe(print, |found| found == 2_999), Some(2_999));
-        (0..3_000).for_each(|place| table.remove(print, place, &same));
+        assert_eq!(table.probe(fingerprint, |found| found == 2_999), Some(2_999));
+        (0..3_000).for_each(|slot| table.remove(fingerprint, slot, &matches));
         assert_eq!(table.len(), 0);
-        assert!(table.probe(print, |_| true).is_none());
+        assert!(table.probe(fingerprint, |_| true).is_none());
     }
 
     proptest! {
         #[test]
-        fn equals_a_map(ops in prop::collection::vec((0u32..3_000, any::<bool>()), 1..6_000)) {
-            let mut table = Table::default();
-            // A key lies at its own number, or 10,000 farther once it was moved.
+        fn matches_hash_map_model(ops in prop::collection::vec((0u32..3_000, any::<bool>()), 1..6_000)) {
+            let mut table = SlotTable::default();
+            // A key's slot is `key`, or `key + 10_000` after relocation.
             let mut model: HashMap<u32, u32> = HashMap::new();
-            let of = Made(|place| hash(place % 10_000));
+            let hashes = FnHashSource(|slot| hash(slot % 10_000));
             for (key, add) in ops {
                 match (model.get(&key).copied(), add) {
                     (None, true) => {
-                        table.insert(print(key), key, &of);
+                        table.insert(fingerprint(key), key, &hashes);
                         model.insert(key, key);
                     }
-                    (Some(place), true) => {
-                        let moved = (place + 10_000) % 20_000;
-                        table.relocate(print(key), place, moved);
+                    (Some(slot), true) => {
+                        let moved = (slot + 10_000) % 20_000;
+                        table.relocate(fingerprint(key), slot, moved);
                         model.insert(key, moved);
                     }
-                    (Some(place), false) => {
-                        table.remove(print(key), place, &of);
+                    (Some(slot), false) => {
+                        table.remove(fingerprint(key), slot, &hashes);
                         model.remove(&key);
                     }
                     (None, false) => {}
@@ -690,7 +682,7 @@ mod tests {
             }
             prop_assert_eq!(table.len(), model.len());
             for key in 0..3_000u32 {
-                let found = table.probe(print(key), |place| place % 10_000 == key);
+                let found = table.probe(fingerprint(key), |slot| slot % 10_000 == key);
                 prop_assert_eq!(found, model.get(&key).copied());
             }
         }

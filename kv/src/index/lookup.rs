@@ -1,124 +1,126 @@
-//! A look-up: along the chain, with the set of lanes that have held every block so far.
+//! Prefix lookup within a shard: walks the chain while narrowing a mask of matching lanes.
 //!
-//! Called by the index under a shard's read lock. Exact: a lane's depth ends at the first block it lacks. The cost follows the
-//! number of pieces that the chain lies in and a sixteenth of its blocks, not the number of workers.
+//! The cost depends on the number of contiguous runs and 16-block segments in the chain, not on the
+//! number of workers.
 
 use starling_ids::BlockHash;
 
-use super::blocks::Ahead;
-use super::page::PAGE;
+use super::blocks::PrefetchCursor;
+use super::page::PAGE_SLOTS;
 use super::page::Page;
-use super::page::SEGMENT;
-use super::page::ones;
-use super::page::split;
+use super::page::SEGMENT_SLOTS;
+use super::page::set_bits;
+use super::page::split_slot;
 use crate::tier::Tier;
 use super::shard::LANES;
 use super::shard::Shard;
-use super::hash_table::Print;
+use super::hash_table::Fingerprint;
 
-/// A lane's share of a chain, in blocks; see [`super::Overlap`].
+/// One lane's prefix match, in blocks. See [`super::Overlap`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Share {
+pub(super) struct LaneOverlap {
     pub(super) device: u32,
-    pub(super) reach: u32,
+    pub(super) total: u32,
     pub(super) host: u32,
     pub(super) disk: u32,
 }
 
 impl Shard {
-    /// Calls back for each lane of `among` that holds the first block: shallow ones first.
-    pub(super) fn walk(&self, chain: &[BlockHash], among: u64, mut found: impl FnMut(usize, Share)) {
-        if self.lower > 0 {
-            return self.walk_tiers(chain, among, found);
+    /// Calls `on_match` for each lane in `candidates` that caches the first block, shortest match
+    /// first.
+    pub(super) fn match_prefix(&self, chain: &[BlockHash], candidates: u64, mut on_match: impl FnMut(usize, LaneOverlap)) {
+        if self.offloaded > 0 {
+            return self.match_prefix_tiered(chain, candidates, on_match);
         }
-        let mut fall = |lanes: u64, depth: usize| {
-            let share = Share { device: depth as u32, reach: depth as u32, host: 0, disk: 0 };
+        let mut end_match = |lanes: u64, depth: usize| {
+            let overlap = LaneOverlap { device: depth as u32, total: depth as u32, host: 0, disk: 0 };
             if depth > 0 {
-                ones(lanes).for_each(|lane| found(lane, share));
+                set_bits(lanes).for_each(|lane| on_match(lane, overlap));
             }
         };
-        let mut alive = self.active & among;
-        let depth = self.pieces(chain, |page, at, len, depth| {
-            alive = fall_along(page, at..at + len, alive, |lanes, k| fall(lanes, depth + k));
-            alive != 0
+        let mut matching = self.active & candidates;
+        let depth = self.for_each_run(chain, |page, offset, len, depth| {
+            matching = match_run(page, offset..offset + len, matching, |lanes, k| end_match(lanes, depth + k));
+            matching != 0
         });
-        fall(alive, depth);
+        end_match(matching, depth);
     }
 
-    /// Calls back for each piece of the chain that lies together, (page, place in it, blocks, blocks before), until one says
-    /// that it is enough or a block is not there; the blocks walked.
-    fn pieces(&self, chain: &[BlockHash], mut piece: impl FnMut(&Page, usize, usize, usize) -> bool) -> usize {
-        let (mut depth, mut place, mut ahead) = (0, None, Ahead::default());
+    /// Calls `visit(page, offset, len, depth)` for each contiguous run of `chain` until it returns
+    /// `false` or a block is missing. Returns the number of blocks visited.
+    fn for_each_run(&self, chain: &[BlockHash], mut visit: impl FnMut(&Page, usize, usize, usize) -> bool) -> usize {
+        let (mut depth, mut next_slot, mut prefetch_cursor) = (0, None, PrefetchCursor::default());
         while depth < chain.len() {
             let hash = chain[depth];
-            let Some(here) = place.take().or_else(|| self.blocks.head(Print::of(hash), hash)) else { break };
-            let (number, at) = split(here);
-            let page = self.blocks.pages.get(number);
-            let next = depth + PAGE - at;
-            if chain.len() >= next + PAGE {
-                self.blocks.warm_pages(chain, next, &mut ahead);
+            let Some(slot) = next_slot.take().or_else(|| self.blocks.find_head(Fingerprint::from_hash(hash), hash)) else { break };
+            let (page_id, offset) = split_slot(slot);
+            let page = self.blocks.pages.get(page_id);
+            let next = depth + PAGE_SLOTS - offset;
+            if chain.len() >= next + PAGE_SLOTS {
+                self.blocks.prefetch_pages(chain, next, &mut prefetch_cursor);
             } else if chain.len() > next {
-                // Mostly it goes on there.
-                self.blocks.pages.get(page.next).warm_from(0);
+                // The chain usually continues on the next page.
+                self.blocks.pages.get(page.next).prefetch_from(0);
             }
-            let len = page.stretch(at, &chain[depth..]);
-            page.touch(at, len);
-            let more = piece(page, at, len, depth);
+            let len = page.match_len(offset, &chain[depth..]);
+            page.touch(offset, len);
+            let keep_going = visit(page, offset, len, depth);
             depth += len;
-            if !more {
+            if !keep_going {
                 break;
             }
             if let Some(hash) = chain.get(depth) {
-                place = self.blocks.next_of(page, number, at + len, *hash);
+                next_slot = self.blocks.next_slot(page, page_id, offset + len, *hash);
             }
         }
         depth
     }
 
-    /// As [`Self::walk`], where lower tiers are in use.
-    fn walk_tiers(&self, chain: &[BlockHash], among: u64, mut found: impl FnMut(usize, Share)) {
-        let mut shares = [Share::default(); LANES];
-        let (mut any, mut device) = (self.active & among, self.active & among);
-        let depth = self.pieces(chain, |page, at, len, depth| {
+    /// Slow path for shards with offloaded blocks.
+    fn match_prefix_tiered(&self, chain: &[BlockHash], candidates: u64, mut on_match: impl FnMut(usize, LaneOverlap)) {
+        let mut overlaps = [LaneOverlap::default(); LANES];
+        let (mut matching, mut device) = (self.active & candidates, self.active & candidates);
+        let depth = self.for_each_run(chain, |page, offset, len, depth| {
             for k in 0..len {
-                let here = page.device[at + k];
-                let (host, disk) = (page.on(Tier::Host, at + k), page.on(Tier::Disk, at + k));
-                ones(device & !here).for_each(|lane| shares[lane].device = (depth + k) as u32);
-                device &= here;
-                let left = any & !(here | host | disk);
-                any &= here | host | disk;
-                for lane in ones(left).filter(|_| depth + k > 0) {
-                    found(lane, Share { reach: (depth + k) as u32, ..shares[lane] });
+                let on_device = page.device[offset + k];
+                let (host, disk) = (page.owners_on(Tier::Host, offset + k), page.owners_on(Tier::Disk, offset + k));
+                set_bits(device & !on_device).for_each(|lane| overlaps[lane].device = (depth + k) as u32);
+                device &= on_device;
+                let dropped = matching & !(on_device | host | disk);
+                matching &= on_device | host | disk;
+                for lane in set_bits(dropped).filter(|_| depth + k > 0) {
+                    on_match(lane, LaneOverlap { total: (depth + k) as u32, ..overlaps[lane] });
                 }
-                ones(any & !here & host).for_each(|lane| shares[lane].host += 1);
-                ones(any & !here & !host).for_each(|lane| shares[lane].disk += 1);
+                set_bits(matching & !on_device & host).for_each(|lane| overlaps[lane].host += 1);
+                set_bits(matching & !on_device & !host).for_each(|lane| overlaps[lane].disk += 1);
             }
-            any != 0
+            matching != 0
         });
-        for lane in ones(any).filter(|_| depth > 0) {
-            let device = if device >> lane & 1 == 1 { depth as u32 } else { shares[lane].device };
-            found(lane, Share { device, reach: depth as u32, ..shares[lane] });
+        for lane in set_bits(matching).filter(|_| depth > 0) {
+            let device = if device >> lane & 1 == 1 { depth as u32 } else { overlaps[lane].device };
+            on_match(lane, LaneOverlap { device, total: depth as u32, ..overlaps[lane] });
         }
     }
 }
 
-/// Lanes that hold all of these places; calls back for those that fall, with how many places they held.
-fn fall_along(page: &Page, places: std::ops::Range<usize>, mut alive: u64, mut fall: impl FnMut(u64, usize)) -> u64 {
-    let mut at = places.start;
-    while at < places.end {
-        if at.is_multiple_of(SEGMENT) && places.end - at >= SEGMENT && alive & !page.all[at / SEGMENT] == 0 {
-            at += SEGMENT;
+/// Returns the lanes that own all `offsets`. Reports the others to `end_match` with their match
+/// length.
+fn match_run(page: &Page, offsets: std::ops::Range<usize>, mut matching: u64, mut end_match: impl FnMut(u64, usize)) -> u64 {
+    let mut offset = offsets.start;
+    while offset < offsets.end {
+        if offset.is_multiple_of(SEGMENT_SLOTS) && offsets.end - offset >= SEGMENT_SLOTS && matching & !page.common_owners[offset / SEGMENT_SLOTS] == 0 {
+            offset += SEGMENT_SLOTS;
             continue;
         }
-        let left = alive & !page.device[at];
-        if left != 0 {
-            fall(left, at - places.start);
-            alive &= page.device[at];
-            if alive == 0 {
+        let dropped = matching & !page.device[offset];
+        if dropped != 0 {
+            end_match(dropped, offset - offsets.start);
+            matching &= page.device[offset];
+            if matching == 0 {
                 break;
             }
         }
-        at += 1;
+        offset += 1;
     }
-    alive
+    matching
 }

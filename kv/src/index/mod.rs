@@ -1,16 +1,17 @@
-//! The prefix index: for a chain of block hashes, how many of its leading blocks each worker holds, and on which tier.
+//! Prefix index for KV-aware routing: how many leading blocks of a prompt each worker caches, and
+//! on which tier.
 //!
-//! Called by the indexer: events change it, look-ups read it, from any thread. Hashes are chained, so a block stands for
-//! all before it, and a walk along the request's chain gives exact depths: a worker's depth ends at the first block it
-//! lacks, and comes back when that block does. Never: counts what a worker of an earlier life said.
+//! Block hashes are chained, so walking a request's hashes yields exact match depths. Events from
+//! stale incarnations are rejected. Store events are trusted to be valid chains; an invalid one can
+//! corrupt the depths of the blocks it lists.
 //!
-//! Workers are spread over shards of 64 lanes. A shard has one writer at a time, in sections that end within a
-//! microsecond or two when a reader comes; readers look inline. Shards share nothing, so as many threads as there are shards
-//! write at once, and a look-up asks each shard in turn.
-//! Bounds: `memberships_max` (worker, block) pairs; beyond it the worker that holds most loses its oldest blocks that no
-//! match went through lately. At most 61,440 ranks. 36 to 65 bytes for a pair that no other worker of the shard shares,
-//! 10 to 23 for one that is shared; what is removed is given back.
-//! Events are believed to be chains, as their contract says: a worker that sends others can spoil the depths of those chains.
+//! Each worker rank occupies a *lane*: one bit in the 64-bit owner masks of a shard. Shards are
+//! independent and have one writer at a time, which yields to waiting readers within about 2 µs.
+//! Lookups run on the calling thread and visit every shard.
+//!
+//! The index holds at most 61,440 ranks and `max_entries` *entries*, one per rank, tier and block.
+//! Over that limit, the largest rank loses its oldest blocks that were not recently matched. An
+//! entry takes 36 to 65 bytes, or 10 to 23 if the block is shared within the shard.
 
 mod blocks;
 mod spin_lock;
@@ -41,128 +42,127 @@ use thiserror::Error;
 use crate::events::KvEvent;
 use crate::hash::BucketDigests;
 use crate::hash::SetDigest;
-use spin_lock::ShortLock;
-pub use overlap::Cache;
-pub use overlap::Holder;
-pub use overlap::Match;
+use spin_lock::SpinRwLock;
+pub use overlap::CacheId;
+pub use overlap::CacheOwner;
+pub use overlap::PrefixMatch;
 pub use overlap::Overlap;
 pub use crate::tier::Tier;
-use worker_registry::Registry;
+use worker_registry::WorkerRegistry;
 use shard::LANES;
-use shard::Retired;
+use shard::LaneRetired;
 use shard::Shard;
-use shard::Target;
-use hash_table::Print;
+use shard::LaneTarget;
+use hash_table::Fingerprint;
 use std::collections::HashSet;
 use self::page::Page;
-use self::shard::Written;
-use self::compaction::Wants;
-use crate::hash::HashKeyed;
+use self::shard::WriteProgress;
+use self::compaction::MaintenanceNeeds;
+use crate::hash::BuildFoldHasher;
 
-/// Shards at most.
-const SHARDS_MAX: usize = 1024;
-/// Lanes of a shard that workers are given; the others serve while a lane is replaced.
-const LANES_GIVEN: usize = 60;
-/// Shards that a look-up fetches the beginnings of at once.
-const TOGETHER: usize = 8;
-/// Upkeep goes as far as after a change of so many blocks.
-const UPKEEP: usize = 256;
+const MAX_SHARDS: usize = 1024;
+/// Lanes per shard assigned to ranks. The rest are spares for rebuilding a lane.
+const ASSIGNABLE_LANES: usize = 60;
+/// Shards that a lookup prefetches together.
+const PREFETCH_SHARDS: usize = 8;
+/// Work budget, in blocks, of one maintenance or eviction step.
+const MAINTENANCE_BATCH: usize = 256;
 
-/// Bounds of an index.
+/// Capacity and sharding of a [`PrefixIndex`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexLimits {
-    /// (worker, block) pairs, at least 1.
-    pub memberships_max: usize,
-    /// Shards over which the first workers are spread: as many as threads that write. More come when these are full.
+    /// Maximum number of (rank, tier, block) entries, at least 1.
+    pub max_entries: usize,
+    /// Initial shard count, ideally one per writer thread. More are added when these fill up.
     pub shards: usize,
 }
 
 impl Default for IndexLimits {
-    /// 20 million pairs, at most 1.2 GB, one shard.
+    /// 20 million entries (at most 1.2 GB) and one shard.
     fn default() -> Self {
-        Self { memberships_max: 20_000_000, shards: 1 }
+        Self { max_entries: 20_000_000, shards: 1 }
     }
 }
 
-/// What an event changed.
+/// The effect of one index update.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Applied {
-    /// Pairs added.
+pub struct ApplyStats {
+    /// Entries added.
     pub added: usize,
-    /// Pairs removed by the event.
+    /// Entries removed by the update.
     pub removed: usize,
-    /// Blocks that were there already, or gone already.
+    /// Blocks that were already present (store) or absent (remove).
     pub unchanged: usize,
-    /// Pairs that left because the index was full.
+    /// Entries evicted because the index was full.
     pub evicted: usize,
 }
 
-/// Why something about a worker is refused; nothing changed.
+/// A rejected index update. The index is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IndexError {
-    /// It was never added, or removed since.
+    /// The worker was never added or has been removed.
     #[error("worker {0} is not in the index")]
     UnknownWorker(WorkerId),
-    /// It comes from a life that has ended.
-    #[error("worker {worker} is in incarnation {current}, this is of {given}")]
+    /// The update is from an earlier incarnation.
+    #[error("incarnation {received} of worker {worker} is stale; the current one is {current}")]
     StaleIncarnation {
-        /// Which worker.
+        /// The sending worker.
         worker: WorkerId,
-        /// The life it comes from.
-        given: Incarnation,
-        /// The life the index knows.
+        /// The update's incarnation.
+        received: Incarnation,
+        /// The registered incarnation.
         current: Incarnation,
     },
-    /// It comes from a life that the index has not been told of: add the worker first.
-    #[error("worker {worker} is in incarnation {current} here, this is of the later {given}")]
+    /// The update is from a newer incarnation. Call [`PrefixIndex::add_worker`] first.
+    #[error("incarnation {received} of worker {worker} is newer than the registered {current}")]
     NewIncarnation {
-        /// Which worker.
+        /// The sending worker.
         worker: WorkerId,
-        /// The life it comes from.
-        given: Incarnation,
-        /// The life the index knows.
+        /// The update's incarnation.
+        received: Incarnation,
+        /// The registered incarnation.
         current: Incarnation,
     },
     /// All lanes are taken.
-    #[error("the index holds 61440 ranks already")]
+    #[error("prefix index is at its limit of 61440 ranks")]
     TooManyWorkers,
 }
 
-/// See the module.
+/// Concurrent index from block hashes to the worker ranks that cache them.
 #[derive(Debug)]
 pub struct PrefixIndex {
     limits: IndexLimits,
-    registry: RwLock<Registry>,
-    /// The first `used` are there.
-    shards: Box<[OnceLock<Box<ShortLock<Shard>>>]>,
-    used: AtomicUsize,
-    memberships: AtomicUsize,
+    registry: RwLock<WorkerRegistry>,
+    /// The first `num_shards` are initialized.
+    shards: Box<[OnceLock<Box<SpinRwLock<Shard>>>]>,
+    num_shards: AtomicUsize,
+    num_entries: AtomicUsize,
 }
 
-/// What one bucket of a cache holds by its worker's word.
+/// The blocks of one digest bucket, as reported by a worker.
 #[derive(Debug, Clone, Copy)]
-pub struct Bucket<'a> {
-    /// Which, below [`BucketDigests::BUCKETS`].
+pub struct BucketContents<'a> {
+    /// Bucket index, less than [`BucketDigests::BUCKETS`].
     pub bucket: usize,
-    /// All of its blocks, in any order; those of other buckets are passed over.
+    /// All blocks of the bucket, in any order. Blocks of other buckets are ignored.
     pub blocks: &'a [BlockHash],
 }
 
 impl PrefixIndex {
-    /// An index of no worker.
+    /// Creates an empty index.
     #[must_use]
     pub fn new(limits: IndexLimits) -> Self {
-        let shards = limits.shards.clamp(1, SHARDS_MAX);
+        let shards = limits.shards.clamp(1, MAX_SHARDS);
         Self {
-            limits: IndexLimits { memberships_max: limits.memberships_max.max(1), shards },
+            limits: IndexLimits { max_entries: limits.max_entries.max(1), shards },
             registry: RwLock::default(),
-            shards: (0..SHARDS_MAX).map(|_| OnceLock::new()).collect(),
-            used: AtomicUsize::new(0),
-            memberships: AtomicUsize::new(0),
+            shards: (0..MAX_SHARDS).map(|_| OnceLock::new()).collect(),
+            num_shards: AtomicUsize::new(0),
+            num_entries: AtomicUsize::new(0),
         }
     }
 
-    /// Makes a worker known, holding nothing. A later life of a known one replaces it; the same life changes nothing.
+    /// Registers a worker with an empty cache, replacing any earlier incarnation. Idempotent.
     pub fn add_worker(&self, id: WorkerId, incarnation: Incarnation) -> Result<(), IndexError> {
         let mut registry = self.registry_mut();
         if let Some(current) = registry.incarnation(&id) {
@@ -170,553 +170,553 @@ impl PrefixIndex {
                 return Ok(());
             }
             if incarnation < current {
-                return Err(IndexError::StaleIncarnation { worker: id, given: incarnation, current });
+                return Err(IndexError::StaleIncarnation { worker: id, received: incarnation, current });
             }
             self.retire_all(&mut registry, &id);
         }
-        let holder = self.open_lane(&registry).ok_or(IndexError::TooManyWorkers)?;
+        let owner = self.open_lane(&registry).ok_or(IndexError::TooManyWorkers)?;
         registry.add(id.clone(), incarnation);
-        registry.name(&id, 0, holder);
+        registry.assign_lane(&id, 0, owner);
         Ok(())
     }
 
-    /// Forgets a worker and all it holds. False when it is not known. What it says later is refused.
+    /// Removes a worker and its blocks. Returns `false` if the worker was not registered.
     pub fn remove_worker(&self, id: &WorkerId) -> bool {
         self.retire_all(&mut self.registry_mut(), id)
     }
 
-    /// Removes every worker without reading the old contents, so it also recovers from an interrupted update.
+    /// Removes every worker without reading the old contents, so it also recovers from an
+    /// interrupted update.
     pub fn clear(&self) {
         let mut registry = self.registry_mut();
-        *registry = Registry::default();
-        for cell in self.cells() {
-            cell.write().clear();
+        *registry = WorkerRegistry::default();
+        for lock in self.shard_locks() {
+            lock.write().clear();
         }
-        self.memberships.store(0, Ordering::Relaxed);
+        self.num_entries.store(0, Ordering::Relaxed);
     }
 
-    /// Applies one event of a worker's present life: rank 0, device.
-    pub fn apply(&self, id: &WorkerId, given: Incarnation, event: &KvEvent) -> Result<Applied, IndexError> {
-        self.apply_in(id, given, Cache::default(), event)
+    /// Applies an event to the worker's default cache (rank 0, device).
+    pub fn apply(&self, id: &WorkerId, incarnation: Incarnation, event: &KvEvent) -> Result<ApplyStats, IndexError> {
+        self.apply_to_cache(id, incarnation, CacheId::default(), event)
     }
 
-    /// Applies one event of one cache of a worker's present life. A rank becomes known with its first event. An event that
-    /// names a lower tier is of that tier of the cache's rank.
-    pub fn apply_in(
+    /// Applies an event to `cache`, registering its rank on first use. The tier of an offload event
+    /// overrides `cache.tier`.
+    pub fn apply_to_cache(
         &self,
         id: &WorkerId,
-        given: Incarnation,
-        cache: Cache,
+        incarnation: Incarnation,
+        cache: CacheId,
         event: &KvEvent,
-    ) -> Result<Applied, IndexError> {
-        let below = |tier| Cache { tier, ..cache };
+    ) -> Result<ApplyStats, IndexError> {
+        let cache_on = |tier| CacheId { tier, ..cache };
         match event {
-            KvEvent::StoredBelow { tier, parent, blocks } => {
-                self.apply_stored(id, given, below(*tier), *parent, blocks)
+            KvEvent::OffloadStored { tier, parent, blocks } => {
+                self.apply_stored(id, incarnation, cache_on(*tier), *parent, blocks)
             }
-            KvEvent::RemovedBelow { tier, blocks } => {
-                let holder = self.holder(id, given, cache.rank)?;
-                self.remove(holder, *tier, blocks).map_err(|Retired| unknown(id))
+            KvEvent::OffloadRemoved { tier, blocks } => {
+                let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
+                self.remove(owner, *tier, blocks).map_err(|LaneRetired| unknown_worker(id))
             }
-            KvEvent::ClearedBelow { tier } => self.apply_in(id, given, below(*tier), &KvEvent::Cleared),
-            KvEvent::Stored { parent, blocks } => self.apply_stored(id, given, cache, *parent, blocks),
+            KvEvent::OffloadCleared { tier } => self.apply_to_cache(id, incarnation, cache_on(*tier), &KvEvent::Cleared),
+            KvEvent::Stored { parent, blocks } => self.apply_stored(id, incarnation, cache, *parent, blocks),
             KvEvent::Removed { blocks } => {
-                let holder = self.holder(id, given, cache.rank)?;
-                self.remove(holder, cache.tier, blocks).map_err(|Retired| unknown(id))
+                let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
+                self.remove(owner, cache.tier, blocks).map_err(|LaneRetired| unknown_worker(id))
             }
-            KvEvent::Cleared => Ok(Applied { added: 0, unchanged: 0, ..self.reset_in(id, given, cache, &[])? }),
+            KvEvent::Cleared => Ok(ApplyStats { added: 0, unchanged: 0, ..self.reset_cache(id, incarnation, cache, &[])? }),
         }
     }
 
     fn apply_stored(
         &self,
         id: &WorkerId,
-        given: Incarnation,
-        cache: Cache,
+        incarnation: Incarnation,
+        cache: CacheId,
         parent: Option<BlockHash>, blocks: &[BlockHash],
-    ) -> Result<Applied, IndexError> {
-        let holder = self.holder(id, given, cache.rank)?;
-        let mut applied = self.store(holder, cache.tier, parent, blocks).map_err(|Retired| unknown(id))?;
-        applied.evicted = self.enforce_limit();
-        Ok(applied)
+    ) -> Result<ApplyStats, IndexError> {
+        let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
+        let mut stats = self.store(owner, cache.tier, parent, blocks).map_err(|LaneRetired| unknown_worker(id))?;
+        stats.evicted = self.enforce_limit();
+        Ok(stats)
     }
 
-    /// Upkeep for an index that is seldom changed: memory of workers that left is given back.
-    pub fn tidy(&self) {
-        self.cells().for_each(|cell| cell.write().tidy(UPKEEP));
+    /// Runs one step of memory reclamation. Writes do this too, so only an idle index needs it.
+    pub fn run_maintenance(&self) {
+        self.shard_locks().for_each(|lock| lock.write().run_maintenance(MAINTENANCE_BATCH));
     }
 
-    /// How much of the chain's beginning each rank holds that holds any of it, in no order. `overlaps` is emptied first.
+    /// Replaces the contents of `overlaps` with every rank's non-empty prefix match, unordered.
     pub fn overlaps(&self, chain: &[BlockHash], overlaps: &mut Vec<Overlap>) {
         overlaps.clear();
-        let used = self.used.load(Ordering::Acquire);
-        for (some, cells) in self.shards[..used].chunks(TOGETHER).enumerate() {
-            fetch_ahead(cells, chain);
-            for (at, cell) in cells.iter().enumerate() {
-                let Some(shard) = cell.get().map(|cell| cell.read()) else { continue };
-                let base = (some * TOGETHER + at) * LANES;
-                shard.walk(chain, u64::MAX, |lane, share| {
-                    let holder = Holder { lane: (base + lane) as u32, generation: shard.generations[lane] };
-                    let lookup::Share { device, reach, host, disk } = share;
-                    overlaps.push(Overlap { holder, device, reach, host, disk });
+        let num_shards = self.num_shards.load(Ordering::Acquire);
+        for (group, locks) in self.shards[..num_shards].chunks(PREFETCH_SHARDS).enumerate() {
+            prefetch_shards(locks, chain);
+            for (index, lock) in locks.iter().enumerate() {
+                let Some(shard) = lock.get().map(|lock| lock.read()) else { continue };
+                let base = (group * PREFETCH_SHARDS + index) * LANES;
+                shard.match_prefix(chain, u64::MAX, |lane, overlap| {
+                    let owner = CacheOwner { lane: (base + lane) as u32, generation: shard.generations[lane] };
+                    let lookup::LaneOverlap { device, total, host, disk } = overlap;
+                    overlaps.push(Overlap { owner, device, total, host, disk });
                 });
             }
         }
     }
 
-    /// Whose an overlap is; none when it left since.
+    /// Returns the worker, incarnation and rank of `owner`, or `None` if the handle is stale.
     #[must_use]
-    pub fn who(&self, holder: Holder) -> Option<(WorkerId, Incarnation, u16)> {
-        self.registry().who(holder).map(|name| (name.worker.clone(), name.incarnation, name.rank))
+    pub fn resolve_owner(&self, owner: CacheOwner) -> Option<(WorkerId, Incarnation, u16)> {
+        self.registry().resolve_owner(owner).map(|identity| (identity.worker.clone(), identity.incarnation, identity.rank))
     }
 
-    /// The ranks that hold most of the chain's beginning, at most `best` of them: deepest on their device first, then
-    /// those that reach farthest, then by name.
+    /// Returns the best `limit` prefix matches, ordered by device depth, total depth and worker ID.
     #[must_use]
-    pub fn matches(&self, chain: &[BlockHash], best: usize) -> Vec<Match> {
+    pub fn matches(&self, chain: &[BlockHash], limit: usize) -> Vec<PrefixMatch> {
         let mut overlaps = Vec::new();
         self.overlaps(chain, &mut overlaps);
         let registry = self.registry();
-        let named = |overlap: Overlap| registry.who(overlap.holder).map(|name| (overlap, name));
-        let mut found: Vec<_> = overlaps.into_iter().filter_map(named).collect();
-        found.sort_unstable_by(|(a, one), (b, other)| {
-            let depths = (b.device, b.reach).cmp(&(a.device, a.reach));
-            depths.then_with(|| one.worker.cmp(&other.worker)).then(one.rank.cmp(&other.rank))
+        let with_identity = |overlap: Overlap| registry.resolve_owner(overlap.owner).map(|identity| (overlap, identity));
+        let mut matches: Vec<_> = overlaps.into_iter().filter_map(with_identity).collect();
+        matches.sort_unstable_by(|(a, a_identity), (b, b_identity)| {
+            let depths = (b.device, b.total).cmp(&(a.device, a.total));
+            depths.then_with(|| a_identity.worker.cmp(&b_identity.worker)).then(a_identity.rank.cmp(&b_identity.rank))
         });
-        found.truncate(best);
-        let full = |(overlap, name): (Overlap, &worker_registry::Name)| Match {
-            worker: name.worker.clone(),
-            incarnation: name.incarnation,
-            rank: name.rank,
+        matches.truncate(limit);
+        let to_match = |(overlap, identity): (Overlap, &worker_registry::RankIdentity)| PrefixMatch {
+            worker: identity.worker.clone(),
+            incarnation: identity.incarnation,
+            rank: identity.rank,
             depth: overlap.device as usize,
-            reach: overlap.reach as usize,
+            total_depth: overlap.total as usize,
             host: overlap.host as usize,
             disk: overlap.disk as usize,
         };
-        found.into_iter().map(full).collect()
+        matches.into_iter().map(to_match).collect()
     }
 
-    /// Leading blocks of the chain, which begins with a first block, that this worker holds without a hole on the device
-    /// of one of its ranks.
+    /// Returns the longest prefix of `chain`, in blocks, on the device of any of the worker's
+    /// ranks. `chain` must start at a root block.
     #[must_use]
     pub fn depth(&self, id: &WorkerId, chain: &[BlockHash]) -> usize {
         let mut deepest = 0;
-        for (_, holder) in self.registry().ranks(id) {
-            let (shard, target) = at(*holder, Tier::Device);
-            let Some(cell) = self.cell(shard) else { continue };
-            cell.read().walk(chain, 1 << target.lane, |_, share| deepest = deepest.max(share.device));
+        for (_, owner) in self.registry().ranks(id) {
+            let (shard, target) = locate(*owner, Tier::Device);
+            let Some(lock) = self.shard_lock(shard) else { continue };
+            lock.read().match_prefix(chain, 1 << target.lane, |_, overlap| deepest = deepest.max(overlap.device));
         }
         deepest as usize
     }
 
-    /// Blocks that a worker holds on the device of rank 0; 0 for an unknown one.
+    /// Returns the number of device blocks of rank 0, or 0 for an unknown worker.
     #[must_use]
-    pub fn blocks(&self, id: &WorkerId) -> usize {
-        self.ledger(id, Cache::default(), |ledger| ledger.blocks).unwrap_or(0)
+    pub fn num_blocks(&self, id: &WorkerId) -> usize {
+        self.with_summary(id, CacheId::default(), |summary| summary.blocks).unwrap_or(0)
     }
 
-    /// Digest of what a worker holds on the device of rank 0, to compare with [`crate::pool::BlockPool::digest`]; that of
-    /// nothing for an unknown one.
+    /// Returns the digest of rank 0's device blocks, comparable to
+    /// [`crate::pool::BlockPool::digest`]. An unknown worker has the empty digest.
     #[must_use]
     pub fn digest(&self, id: &WorkerId) -> SetDigest {
-        self.ledger(id, Cache::default(), |ledger| ledger.digests.total()).unwrap_or_default()
+        self.with_summary(id, CacheId::default(), |summary| summary.digests.total()).unwrap_or_default()
     }
 
-    /// Digests of what a cache holds, bucket by bucket; those of nothing for an unknown one.
+    /// Returns the per-bucket digests of `cache`, which are empty if it is unknown.
     #[must_use]
-    pub fn digests(&self, id: &WorkerId, cache: Cache) -> BucketDigests {
-        self.ledger(id, cache, |ledger| ledger.digests.clone()).unwrap_or_default()
+    pub fn digests(&self, id: &WorkerId, cache: CacheId) -> BucketDigests {
+        self.with_summary(id, cache, |summary| summary.digests.clone()).unwrap_or_default()
     }
 
-    /// The life in which a worker is known.
+    /// Returns the worker's registered incarnation.
     #[must_use]
     pub fn incarnation(&self, id: &WorkerId) -> Option<Incarnation> {
         self.registry().incarnation(id)
     }
 
-    /// Workers known.
+    /// Returns the number of registered workers.
     #[must_use]
-    pub fn workers(&self) -> usize {
-        self.registry().workers()
+    pub fn num_workers(&self) -> usize {
+        self.registry().num_workers()
     }
 
-    /// (rank, block) pairs, on each tier.
+    /// Returns the number of (rank, tier, block) entries.
     #[must_use]
-    pub fn memberships(&self) -> usize {
-        // An event is counted when it ends: one that is taken back while it comes is counted out first.
-        (self.memberships.load(Ordering::Relaxed) as isize).max(0) as usize
+    pub fn num_entries(&self) -> usize {
+        // A store is counted on completion, so a concurrent removal can briefly underflow the
+        // counter.
+        (self.num_entries.load(Ordering::Relaxed) as isize).max(0) as usize
     }
 
-    /// Memory it holds, in bytes, reckoned from capacities.
+    /// Estimates memory usage from allocated capacities.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let shard = |cell: &ShortLock<Shard>| {
-            let shard = cell.read();
+        let shard = |lock: &SpinRwLock<Shard>| {
+            let shard = lock.read();
             let lane = std::mem::size_of::<shard::Lane>() + 3 * BucketDigests::HEAP_BYTES;
             let tables: usize = shard.lanes.iter().map(|lane| lane.table.heap_bytes()).sum();
             let lanes = shard.lanes.len() * lane + tables;
-            std::mem::size_of::<Shard>() + shard.blocks.heap_bytes() + lanes + shard.oldest.capacity() * 8
+            std::mem::size_of::<Shard>() + shard.blocks.heap_bytes() + lanes + shard.eviction_queue.capacity() * 8
         };
-        let cells = self.shards.len() * std::mem::size_of::<OnceLock<Box<ShortLock<Shard>>>>();
-        cells + self.registry().heap_bytes() + self.cells().map(shard).sum::<usize>()
+        let locks = self.shards.len() * std::mem::size_of::<OnceLock<Box<SpinRwLock<Shard>>>>();
+        locks + self.registry().heap_bytes() + self.shard_locks().map(shard).sum::<usize>()
     }
 
-    /// Whether everything inside agrees.
     #[cfg(test)]
-    fn check(&self) {
-        self.cells().for_each(|cell| cell.read().check());
-        assert_eq!(self.memberships(), self.cells().map(|cell| cell.read().pairs).sum::<usize>());
+    fn check_invariants(&self) {
+        self.shard_locks().for_each(|lock| lock.read().check_invariants());
+        assert_eq!(self.num_entries(), self.shard_locks().map(|lock| lock.read().entries).sum::<usize>());
     }
 
-    fn ledger<T>(&self, id: &WorkerId, cache: Cache, read: impl FnOnce(&shard::Ledger) -> T) -> Option<T> {
-        let (_, holder) = *self.registry().ranks(id).iter().find(|(rank, _)| *rank == cache.rank)?;
-        let (shard, target) = at(holder, cache.tier);
-        let shard = self.cell(shard)?.read();
+    fn with_summary<T>(&self, id: &WorkerId, cache: CacheId, read: impl FnOnce(&shard::TierSummary) -> T) -> Option<T> {
+        let (_, owner) = *self.registry().ranks(id).iter().find(|(rank, _)| *rank == cache.rank)?;
+        let (shard, target) = locate(owner, cache.tier);
+        let shard = self.shard_lock(shard)?.read();
         let lane = shard.lane(target.lane, target.generation).ok()?;
-        Some(read(&lane.ledgers[cache.tier as usize]))
+        Some(read(&lane.summaries[cache.tier as usize]))
     }
 
-    fn registry(&self) -> RwLockReadGuard<'_, Registry> {
+    fn registry(&self) -> RwLockReadGuard<'_, WorkerRegistry> {
         self.registry.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn registry_mut(&self) -> RwLockWriteGuard<'_, Registry> {
+    fn registry_mut(&self) -> RwLockWriteGuard<'_, WorkerRegistry> {
         self.registry.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn cell(&self, shard: usize) -> Option<&ShortLock<Shard>> {
-        self.shards.get(shard)?.get().map(|cell| &**cell)
+    fn shard_lock(&self, shard: usize) -> Option<&SpinRwLock<Shard>> {
+        self.shards.get(shard)?.get().map(|lock| &**lock)
     }
 
-    fn cells(&self) -> impl Iterator<Item = &ShortLock<Shard>> {
-        let used = self.used.load(Ordering::Acquire);
-        self.shards[..used].iter().filter_map(|cell| cell.get().map(|cell| &**cell))
+    fn shard_locks(&self) -> impl Iterator<Item = &SpinRwLock<Shard>> {
+        let num_shards = self.num_shards.load(Ordering::Acquire);
+        self.shards[..num_shards].iter().filter_map(|lock| lock.get().map(|lock| &**lock))
     }
 }
 
 // Write path. Lock order: the registry, then a shard. No lock is held between batches.
 impl PrefixIndex {
-    /// Replaces what a worker holds on the device of rank 0 by its inventory: (hash before it, hash), in any order.
+    /// Replaces rank 0's device blocks with `inventory`: `(parent, hash)` pairs in any order.
     pub fn reset(
         &self,
         id: &WorkerId,
-        given: Incarnation,
+        incarnation: Incarnation,
         inventory: &[(Option<BlockHash>, BlockHash)],
-    ) -> Result<Applied, IndexError> {
-        self.reset_in(id, given, Cache::default(), inventory)
+    ) -> Result<ApplyStats, IndexError> {
+        self.reset_cache(id, incarnation, CacheId::default(), inventory)
     }
 
-    /// Replaces what one cache of a worker holds by its inventory. Look-ups see the old or the new one, when the rank uses
-    /// one tier alone.
-    pub fn reset_in(
+    /// Replaces the blocks of `cache` with `inventory`. The switch is atomic for lookups if the
+    /// rank uses no other tier and a spare lane is available.
+    pub fn reset_cache(
         &self,
         id: &WorkerId,
-        given: Incarnation,
-        cache: Cache,
+        incarnation: Incarnation,
+        cache: CacheId,
         inventory: &[(Option<BlockHash>, BlockHash)],
-    ) -> Result<Applied, IndexError> {
-        let holder = self.holder(id, given, cache.rank)?;
-        let (shard, target) = at(holder, cache.tier);
-        let elsewhere = self.on(shard, |shard| {
+    ) -> Result<ApplyStats, IndexError> {
+        let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
+        let (shard, target) = locate(owner, cache.tier);
+        let uses_other_tiers = self.with_shard_mut(shard, |shard| {
             let lane = shard.lane(target.lane, target.generation)?;
             let others = Tier::ALL.into_iter().filter(|tier| *tier != cache.tier);
-            Ok(others.map(|tier| lane.ledgers[tier as usize].blocks).sum::<usize>() > 0)
+            Ok(others.map(|tier| lane.summaries[tier as usize].blocks).sum::<usize>() > 0)
         });
-        let mut applied = if elsewhere.map_err(|Retired| unknown(id))? {
-            let old = self.list(holder, cache.tier, None).map_err(|Retired| unknown(id))?;
-            let removed = self.remove(holder, cache.tier, &old).map_err(|Retired| unknown(id))?.removed;
-            Applied { removed, ..self.fill(holder, cache.tier, inventory).map_err(|Retired| unknown(id))? }
+        let mut stats = if uses_other_tiers.map_err(|LaneRetired| unknown_worker(id))? {
+            let old = self.list_blocks(owner, cache.tier, None).map_err(|LaneRetired| unknown_worker(id))?;
+            let removed = self.remove(owner, cache.tier, &old).map_err(|LaneRetired| unknown_worker(id))?.removed;
+            ApplyStats { removed, ..self.store_inventory(owner, cache.tier, inventory).map_err(|LaneRetired| unknown_worker(id))? }
         } else {
-            self.replace(id, given, cache, inventory)?
+            self.rebuild_lane(id, incarnation, cache, inventory)?
         };
-        applied.evicted = self.enforce_limit();
-        Ok(applied)
+        stats.evicted = self.enforce_limit();
+        Ok(stats)
     }
 
-    /// Replaces what one bucket of a cache holds: the answer to digests that differ.
+    /// Replaces one bucket of `cache` after a digest mismatch.
     pub fn repair(
         &self,
         id: &WorkerId,
-        given: Incarnation,
-        cache: Cache,
-        right: Bucket<'_>,
-    ) -> Result<Applied, IndexError> {
-        let Bucket { bucket, blocks } = right;
-        let holder = self.holder(id, given, cache.rank)?;
+        incarnation: Incarnation,
+        cache: CacheId,
+        contents: BucketContents<'_>,
+    ) -> Result<ApplyStats, IndexError> {
+        let BucketContents { bucket, blocks } = contents;
+        let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
         let in_bucket = |hash: &&BlockHash| BucketDigests::bucket(**hash) == bucket;
-        let wanted: HashSet<BlockHash, HashKeyed> = blocks.iter().filter(in_bucket).copied().collect();
-        let mut gone = self.list(holder, cache.tier, Some(bucket)).map_err(|Retired| unknown(id))?;
-        gone.retain(|hash| !wanted.contains(hash));
-        let removed = self.remove(holder, cache.tier, &gone).map_err(|Retired| unknown(id))?.removed;
-        let alone: Vec<(Option<BlockHash>, BlockHash)> = wanted.into_iter().map(|hash| (None, hash)).collect();
-        let filled = self.fill(holder, cache.tier, &alone).map_err(|Retired| unknown(id))?;
-        Ok(Applied { removed, evicted: self.enforce_limit(), ..filled })
+        let expected: HashSet<BlockHash, BuildFoldHasher> = blocks.iter().filter(in_bucket).copied().collect();
+        let mut stale = self.list_blocks(owner, cache.tier, Some(bucket)).map_err(|LaneRetired| unknown_worker(id))?;
+        stale.retain(|hash| !expected.contains(hash));
+        let removed = self.remove(owner, cache.tier, &stale).map_err(|LaneRetired| unknown_worker(id))?.removed;
+        let unchained: Vec<(Option<BlockHash>, BlockHash)> = expected.into_iter().map(|hash| (None, hash)).collect();
+        let filled = self.store_inventory(owner, cache.tier, &unchained).map_err(|LaneRetired| unknown_worker(id))?;
+        Ok(ApplyStats { removed, evicted: self.enforce_limit(), ..filled })
     }
 
-    /// The blocks that a cache holds, of one bucket or of all, in no order; none for an unknown one.
+    /// Lists the blocks of `cache`, or of one of its buckets, unordered. Empty for an unknown
+    /// cache.
     #[must_use]
-    pub fn held(&self, id: &WorkerId, cache: Cache, bucket: Option<usize>) -> Vec<BlockHash> {
-        let holder = self.registry().ranks(id).iter().find(|(rank, _)| *rank == cache.rank).map(|(_, holder)| *holder);
-        holder.and_then(|holder| self.list(holder, cache.tier, bucket).ok()).unwrap_or_default()
+    pub fn cached_blocks(&self, id: &WorkerId, cache: CacheId, bucket: Option<usize>) -> Vec<BlockHash> {
+        let owner = self.registry().ranks(id).iter().find(|(rank, _)| *rank == cache.rank).map(|(_, owner)| *owner);
+        owner.and_then(|owner| self.list_blocks(owner, cache.tier, bucket).ok()).unwrap_or_default()
     }
 
-    fn list(&self, holder: Holder, tier: Tier, bucket: Option<usize>) -> Result<Vec<BlockHash>, Retired> {
-        let (shard, target) = at(holder, tier);
-        self.cell(shard).ok_or(Retired)?.read().list(target, bucket)
+    fn list_blocks(&self, owner: CacheOwner, tier: Tier, bucket: Option<usize>) -> Result<Vec<BlockHash>, LaneRetired> {
+        let (shard, target) = locate(owner, tier);
+        self.shard_lock(shard).ok_or(LaneRetired)?.read().list_blocks(target, bucket)
     }
 
-    /// Fills a lane that look-ups do not see, then puts it in the place of the rank's own.
-    fn replace(
+    /// Fills a hidden lane, then swaps it with the rank's current lane.
+    fn rebuild_lane(
         &self,
         id: &WorkerId,
-        given: Incarnation,
-        cache: Cache,
+        incarnation: Incarnation,
+        cache: CacheId,
         inventory: &[(Option<BlockHash>, BlockHash)],
-    ) -> Result<Applied, IndexError> {
-        let old = self.holder(id, given, cache.rank)?;
-        let (shard, old_target) = at(old, cache.tier);
+    ) -> Result<ApplyStats, IndexError> {
+        let old = self.get_or_create_owner(id, incarnation, cache.rank)?;
+        let (shard, old_target) = locate(old, cache.tier);
         let spare =
-            if inventory.is_empty() { None } else { self.on(shard, |shard| Ok(shard.open_lane(false))).ok().flatten() };
+            if inventory.is_empty() { None } else { self.with_shard_mut(shard, |shard| Ok(shard.open_lane(false))).ok().flatten() };
         let Some((lane, generation)) = spare else {
-            // Every lane is in use, or there is nothing to fill one with: the rank has none for a moment.
-            let removed = self.swap(id, given, cache.rank, old, None)?;
-            let holder = self.holder(id, given, cache.rank)?;
-            return Ok(Applied { removed, ..self.fill(holder, cache.tier, inventory).map_err(|Retired| unknown(id))? });
+            // Without a spare lane, the rank appears empty until it is refilled.
+            let removed = self.swap_lane(id, incarnation, cache.rank, old, None)?;
+            let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
+            return Ok(ApplyStats { removed, ..self.store_inventory(owner, cache.tier, inventory).map_err(|LaneRetired| unknown_worker(id))? });
         };
-        let new = Holder { lane: (shard * LANES + lane) as u32, generation };
-        let filled = self.fill(new, cache.tier, inventory).map_err(|Retired| unknown(id));
-        let swapped = filled.and_then(|filled| Ok((self.swap(id, given, cache.rank, old, Some(new))?, filled)));
+        let new = CacheOwner { lane: (shard * LANES + lane) as u32, generation };
+        let filled = self.store_inventory(new, cache.tier, inventory).map_err(|LaneRetired| unknown_worker(id));
+        let swapped = filled.and_then(|filled| Ok((self.swap_lane(id, incarnation, cache.rank, old, Some(new))?, filled)));
         let (removed, filled) =
-            swapped.inspect_err(|_| self.retire(shard, Target { lane, generation, ..old_target }))?;
-        Ok(Applied { removed, ..filled })
+            swapped.inspect_err(|_| self.retire(shard, LaneTarget { lane, generation, ..old_target }))?;
+        Ok(ApplyStats { removed, ..filled })
     }
 
-    /// Gives a rank a new lane, `new` or a fresh one, and retires the old one; how many pairs that had.
-    fn swap(
+    /// Moves a rank to `new`, or to an empty lane. Returns the retired lane's entry count.
+    fn swap_lane(
         &self,
         id: &WorkerId,
-        given: Incarnation,
+        incarnation: Incarnation,
         rank: u16,
-        old: Holder, new: Option<Holder>,
+        old: CacheOwner, new: Option<CacheOwner>,
     ) -> Result<usize, IndexError> {
         let mut registry = self.registry_mut();
-        if registry.find(id, given, rank)? != Some(old) {
-            return Err(unknown(id));
+        if registry.find(id, incarnation, rank)? != Some(old) {
+            return Err(unknown_worker(id));
         }
-        let (number, target) = at(old, Tier::Device);
-        let cell = self.cell(number).ok_or_else(|| unknown(id))?;
-        let mut shard = cell.write();
-        let gone = shard.retire(target.lane);
-        self.memberships.fetch_sub(gone, Ordering::Relaxed);
+        let (shard_index, target) = locate(old, Tier::Device);
+        let lock = self.shard_lock(shard_index).ok_or_else(|| unknown_worker(id))?;
+        let mut shard = lock.write();
+        let removed = shard.retire(target.lane);
+        self.num_entries.fetch_sub(removed, Ordering::Relaxed);
         let new = match new {
             Some(new) => {
-                shard.show(new.lane as usize % LANES);
+                shard.activate(new.lane as usize % LANES);
                 new
             }
             None => {
-                // The lane that was just retired is there in the worst case.
+                // At worst this reuses the lane just retired.
                 let (lane, generation) = shard.open_lane(true).ok_or(IndexError::TooManyWorkers)?;
-                Holder { lane: (number * LANES + lane) as u32, generation }
+                CacheOwner { lane: (shard_index * LANES + lane) as u32, generation }
             }
         };
         drop(shard);
-        registry.name(id, rank, new);
-        Ok(gone)
+        registry.assign_lane(id, rank, new);
+        Ok(removed)
     }
 
-    /// Stores an inventory, chain by chain where it is in order.
-    fn fill(
+    /// Stores an inventory, batching consecutive parent-child runs.
+    fn store_inventory(
         &self,
-        holder: Holder,
+        owner: CacheOwner,
         tier: Tier,
         inventory: &[(Option<BlockHash>, BlockHash)],
-    ) -> Result<Applied, Retired> {
-        let mut applied = Applied::default();
+    ) -> Result<ApplyStats, LaneRetired> {
+        let mut stats = ApplyStats::default();
         let mut hashes = Vec::new();
-        for chain in inventory.chunk_by(|one, next| next.0 == Some(one.1)) {
+        for chain in inventory.chunk_by(|previous, next| next.0 == Some(previous.1)) {
             hashes.clear();
             hashes.extend(chain.iter().map(|(_, hash)| *hash));
-            let stored = self.store(holder, tier, chain[0].0, &hashes)?;
-            applied.added += stored.added;
-            applied.unchanged += stored.unchanged;
+            let stored = self.store(owner, tier, chain[0].0, &hashes)?;
+            stats.added += stored.added;
+            stats.unchanged += stored.unchanged;
         }
-        Ok(applied)
+        Ok(stats)
     }
 
     fn store(
         &self,
-        holder: Holder,
+        owner: CacheOwner,
         tier: Tier,
         mut parent: Option<BlockHash>,
         chain: &[BlockHash],
-    ) -> Result<Applied, Retired> {
-        let (shard, target) = at(holder, tier);
+    ) -> Result<ApplyStats, LaneRetired> {
+        let (shard, target) = locate(owner, tier);
         let mut added = 0;
-        let stored = self.sections(shard, chain, |shard, rest, wanted| {
-            let written = shard.store(target, parent, rest, wanted)?;
-            added += written.pairs;
+        let stored = self.write_batched(shard, chain, |shard, rest, readers_waiting| {
+            let written = shard.store(target, parent, rest, readers_waiting)?;
+            added += written.entries;
             parent = rest[..written.blocks].last().copied();
             Ok(written)
         });
-        // Once for all: writers of other shards count here too.
-        self.memberships.fetch_add(added, Ordering::Relaxed);
-        stored.map(|()| Applied { added, unchanged: chain.len() - added, ..Applied::default() })
+        // Update once per event, because writers of all shards contend on this counter.
+        self.num_entries.fetch_add(added, Ordering::Relaxed);
+        stored.map(|()| ApplyStats { added, unchanged: chain.len() - added, ..ApplyStats::default() })
     }
 
-    fn remove(&self, holder: Holder, tier: Tier, blocks: &[BlockHash]) -> Result<Applied, Retired> {
-        let (shard, target) = at(holder, tier);
+    fn remove(&self, owner: CacheOwner, tier: Tier, blocks: &[BlockHash]) -> Result<ApplyStats, LaneRetired> {
+        let (shard, target) = locate(owner, tier);
         let mut removed = 0;
-        let gone = self.sections(shard, blocks, |shard, rest, wanted| {
-            let written = shard.remove(target, rest, wanted)?;
-            removed += written.pairs;
+        let result = self.write_batched(shard, blocks, |shard, rest, readers_waiting| {
+            let written = shard.remove(target, rest, readers_waiting)?;
+            removed += written.entries;
             Ok(written)
         });
-        self.memberships.fetch_sub(removed, Ordering::Relaxed);
-        gone.map(|()| Applied { removed, unchanged: blocks.len() - removed, ..Applied::default() })
+        self.num_entries.fetch_sub(removed, Ordering::Relaxed);
+        result.map(|()| ApplyStats { removed, unchanged: blocks.len() - removed, ..ApplyStats::default() })
     }
 
-    /// Writes blocks in as many sections as it takes, each with the upkeep that the shard wants after it.
-    fn sections(
+    /// Splits a write into short critical sections, with maintenance between them.
+    fn write_batched(
         &self,
         shard: usize,
         mut blocks: &[BlockHash],
-        mut write: impl FnMut(&mut Shard, &[BlockHash], &dyn Fn() -> bool) -> Result<Written, Retired>,
-    ) -> Result<(), Retired> {
-        let cell = self.cell(shard).ok_or(Retired)?;
-        let wanted = || cell.is_wanted();
+        mut write: impl FnMut(&mut Shard, &[BlockHash], &dyn Fn() -> bool) -> Result<WriteProgress, LaneRetired>,
+    ) -> Result<(), LaneRetired> {
+        let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
+        let readers_waiting = || lock.has_waiting_readers();
         while !blocks.is_empty() {
-            let (written, wants) = self.on(shard, |shard| {
-                let written = write(shard, blocks, &wanted)?;
-                Ok((written, shard.wants()))
+            let (written, needs) = self.with_shard_mut(shard, |shard| {
+                let written = write(shard, blocks, &readers_waiting)?;
+                Ok((written, shard.maintenance_needs()))
             })?;
             blocks = &blocks[written.blocks..];
-            self.upkeep(shard, written.blocks, wants)?;
+            self.maintain_shard(shard, written.blocks, needs)?;
         }
         Ok(())
     }
 
-    /// One section of writing.
-    fn on<T>(&self, shard: usize, write: impl FnOnce(&mut Shard) -> Result<T, Retired>) -> Result<T, Retired> {
-        let cell = self.cell(shard).ok_or(Retired)?;
-        cell.let_readers_in();
-        write(&mut cell.write())
+    /// Yields to waiting readers, then runs `write` under the shard's write lock.
+    fn with_shard_mut<T>(&self, shard: usize, write: impl FnOnce(&mut Shard) -> Result<T, LaneRetired>) -> Result<T, LaneRetired> {
+        let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
+        lock.yield_to_readers();
+        write(&mut lock.write())
     }
 
-    /// What a shard wants after a change of so many blocks, each in a section of its own: look-ups get in before it.
-    fn upkeep(&self, shard: usize, changed: usize, wants: Wants) -> Result<(), Retired> {
-        if wants.memory {
-            // Asked for while nobody waits.
-            let memory = Page::some();
-            self.on(shard, |shard| {
-                shard.blocks.pages.keep(memory);
+    /// Performs pending maintenance, one critical section per task so that lookups can interleave.
+    fn maintain_shard(&self, shard: usize, changed: usize, needs: MaintenanceNeeds) -> Result<(), LaneRetired> {
+        if needs.spare_pages {
+            // Allocate outside the lock.
+            let pages = Page::allocate_batch();
+            self.with_shard_mut(shard, |shard| {
+                shard.blocks.pages.add_spare_pages(pages);
                 Ok(())
             })?;
         }
-        if wants.tidy {
-            self.on(shard, |shard| {
-                shard.tidy(changed);
+        if needs.cleanup {
+            self.with_shard_mut(shard, |shard| {
+                shard.run_maintenance(changed);
                 Ok(())
             })?;
         }
         Ok(())
     }
 
-    /// The lane of a rank; it is opened at its first event.
-    fn holder(&self, id: &WorkerId, given: Incarnation, rank: u16) -> Result<Holder, IndexError> {
-        if let Some(holder) = self.registry().find(id, given, rank)? {
-            return Ok(holder);
+    fn get_or_create_owner(&self, id: &WorkerId, incarnation: Incarnation, rank: u16) -> Result<CacheOwner, IndexError> {
+        if let Some(owner) = self.registry().find(id, incarnation, rank)? {
+            return Ok(owner);
         }
         let mut registry = self.registry_mut();
-        if let Some(holder) = registry.find(id, given, rank)? {
-            return Ok(holder);
+        if let Some(owner) = registry.find(id, incarnation, rank)? {
+            return Ok(owner);
         }
-        let holder = self.open_lane(&registry).ok_or(IndexError::TooManyWorkers)?;
-        registry.name(id, rank, holder);
-        Ok(holder)
+        let owner = self.open_lane(&registry).ok_or(IndexError::TooManyWorkers)?;
+        registry.assign_lane(id, rank, owner);
+        Ok(owner)
     }
 
-    /// A lane in the shard that has fewest in use.
-    fn open_lane(&self, registry: &Registry) -> Option<Holder> {
-        let in_use = |shard: usize| registry.used.get(shard).copied().unwrap_or(0);
-        let shards = self.used.load(Ordering::Acquire).max(self.limits.shards);
-        let fewest = (0..shards).min_by_key(|shard| in_use(*shard)).filter(|shard| in_use(*shard) < LANES_GIVEN);
-        let number = fewest.unwrap_or(shards);
-        if number >= SHARDS_MAX {
+    /// Opens a lane in the least loaded shard.
+    fn open_lane(&self, registry: &WorkerRegistry) -> Option<CacheOwner> {
+        let in_use = |shard: usize| registry.lanes_in_use.get(shard).copied().unwrap_or(0);
+        let shards = self.num_shards.load(Ordering::Acquire).max(self.limits.shards);
+        let least_loaded = (0..shards).min_by_key(|shard| in_use(*shard)).filter(|shard| in_use(*shard) < ASSIGNABLE_LANES);
+        let shard_index = least_loaded.unwrap_or(shards);
+        if shard_index >= MAX_SHARDS {
             return None;
         }
-        for shard in &self.shards[..=number] {
+        for shard in &self.shards[..=shard_index] {
             shard.get_or_init(Box::default);
         }
-        self.used.fetch_max(number + 1, Ordering::Release);
-        let cell: &ShortLock<Shard> = self.cell(number)?;
-        let (lane, generation) = cell.write().open_lane(true)?;
-        Some(Holder { lane: (number * LANES + lane) as u32, generation })
+        self.num_shards.fetch_max(shard_index + 1, Ordering::Release);
+        let lock: &SpinRwLock<Shard> = self.shard_lock(shard_index)?;
+        let (lane, generation) = lock.write().open_lane(true)?;
+        Some(CacheOwner { lane: (shard_index * LANES + lane) as u32, generation })
     }
 
-    fn retire_all(&self, registry: &mut Registry, id: &WorkerId) -> bool {
+    fn retire_all(&self, registry: &mut WorkerRegistry, id: &WorkerId) -> bool {
         let Some(lanes) = registry.remove(id) else { return false };
-        for holder in lanes {
-            let (shard, target) = at(holder, Tier::Device);
+        for owner in lanes {
+            let (shard, target) = locate(owner, Tier::Device);
             self.retire(shard, target);
         }
         true
     }
 
-    fn retire(&self, shard: usize, target: Target) {
-        let retired = self.on(shard, |shard| {
+    fn retire(&self, shard: usize, target: LaneTarget) {
+        let retired = self.with_shard_mut(shard, |shard| {
             shard.lane(target.lane, target.generation)?;
-            self.memberships.fetch_sub(shard.retire(target.lane), Ordering::Relaxed);
+            self.num_entries.fetch_sub(shard.retire(target.lane), Ordering::Relaxed);
             Ok(())
         });
-        // A lane that has another use by now holds nothing of this one.
+        // A lane that was already retired needs no cleanup.
         retired.unwrap_or(());
     }
 
-    /// Takes from the worker that holds most until the bound is kept, and a little more, so that not every event pays.
+    /// Evicts from the largest rank down to slightly under the limit, which amortizes the cost.
     fn enforce_limit(&self) -> usize {
-        let most = self.limits.memberships_max;
-        if self.memberships() <= most {
+        let limit = self.limits.max_entries;
+        if self.num_entries() <= limit {
             return 0;
         }
-        let goal = most - most / 1024;
+        let low_watermark = limit - limit / 1024;
         let mut evicted = 0;
-        while let Some(excess) = self.memberships().checked_sub(goal).filter(|excess| *excess > 0) {
-            let largest = self.cells().enumerate().filter_map(|(at, cell)| {
-                let (lane, blocks) = cell.read().largest()?;
-                Some((blocks, at, lane))
+        while let Some(excess) = self.num_entries().checked_sub(low_watermark).filter(|excess| *excess > 0) {
+            let largest = self.shard_locks().enumerate().filter_map(|(index, lock)| {
+                let (lane, blocks) = lock.read().largest_lane()?;
+                Some((blocks, index, lane))
             });
             let Some((_, shard, lane)) = largest.max() else { break };
-            let gone = self.on(shard, |shard| {
-                let gone = shard.evict(lane, excess.min(UPKEEP));
-                self.memberships.fetch_sub(gone, Ordering::Relaxed);
-                Ok(gone)
+            let removed = self.with_shard_mut(shard, |shard| {
+                let removed = shard.evict(lane, excess.min(MAINTENANCE_BATCH));
+                self.num_entries.fetch_sub(removed, Ordering::Relaxed);
+                Ok(removed)
             });
-            let gone = gone.unwrap_or(0);
-            if gone == 0 {
+            let removed = removed.unwrap_or(0);
+            if removed == 0 {
                 break;
             }
-            evicted += gone;
+            evicted += removed;
         }
         evicted
     }
 }
 
-fn unknown(id: &WorkerId) -> IndexError {
+fn unknown_worker(id: &WorkerId) -> IndexError {
     IndexError::UnknownWorker(id.clone())
 }
 
-/// Fetches what a walk through each of these shards reads first, so that their waits overlap. A shard that is being written
-/// to is passed over.
-fn fetch_ahead(cells: &[OnceLock<Box<ShortLock<Shard>>>], chain: &[BlockHash]) {
-    let Some(first) = chain.first().filter(|_| cells.len() > 1) else { return };
-    let print = Print::of(*first);
-    let shards = || cells.iter().filter_map(|cell| cell.get()?.try_read());
-    shards().for_each(|shard| shard.blocks.warm(print));
-    shards().for_each(|shard| shard.blocks.warm_piece(*first, print));
+/// Prefetches the start of `chain` in each shard to overlap cache misses. Skips write-locked
+/// shards.
+fn prefetch_shards(locks: &[OnceLock<Box<SpinRwLock<Shard>>>], chain: &[BlockHash]) {
+    let Some(first) = chain.first().filter(|_| locks.len() > 1) else { return };
+    let fingerprint = Fingerprint::from_hash(*first);
+    let shards = || locks.iter().filter_map(|lock| lock.get()?.try_read());
+    shards().for_each(|shard| shard.blocks.prefetch(fingerprint));
+    shards().for_each(|shard| shard.blocks.prefetch_run(*first, fingerprint));
 }
 
-/// Where a holder's blocks are.
-fn at(holder: Holder, tier: Tier) -> (usize, Target) {
-    let lane = holder.lane as usize;
-    (lane / LANES, Target { lane: lane % LANES, generation: holder.generation, tier })
+/// Returns the owner's shard index and its lane within that shard.
+fn locate(owner: CacheOwner, tier: Tier) -> (usize, LaneTarget) {
+    let lane = owner.lane as usize;
+    (lane / LANES, LaneTarget { lane: lane % LANES, generation: owner.generation, tier })
 }

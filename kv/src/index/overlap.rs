@@ -1,6 +1,4 @@
-//! The words of the index's answers: tiers, ranks, overlaps, matches.
-//!
-//! Called by whoever asks or feeds the index.
+//! Cache identifiers and lookup results of the prefix index.
 
 use crate::tier::Tier;
 use serde::Deserialize;
@@ -10,63 +8,63 @@ use starling_ids::WorkerId;
 
 
 
-/// Which cache of a worker an event is about.
+/// Identifies one of a worker's caches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Cache {
-    /// Data-parallel rank: each has a cache of its own.
+pub struct CacheId {
+    /// Data-parallel rank. Each rank has its own cache.
     pub rank: u16,
-    /// Tier of it.
+    /// Storage tier.
     pub tier: Tier,
 }
 
-/// Names one rank of one life of one worker for as long as the index knows it.
+/// Generational handle to one rank of a worker incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Holder {
-    /// Shard and lane in it.
+pub struct CacheOwner {
+    /// `shard * LANES + lane`.
     pub(super) lane: u32,
-    /// Which use of that lane.
+    /// Distinguishes successive owners of the lane.
     pub(super) generation: u32,
 }
 
-impl Holder {
-    /// A small number that no other holder has at the same time: an index for what is kept by holder. The next holder of
-    /// the number is another value.
+impl CacheOwner {
+    /// Returns a small index, unique among live owners, for use in side tables. A later owner may
+    /// reuse the index but compares unequal.
     #[must_use]
     pub fn lane(self) -> usize {
         self.lane as usize
     }
 }
 
-/// How much of a chain's beginning one holder has, in blocks.
+/// The prefix of a chain that one owner caches, in blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overlap {
-    /// Who.
-    pub holder: Holder,
-    /// Leading blocks on its device.
+    /// The rank that caches the prefix.
+    pub owner: CacheOwner,
+    /// Prefix length on the device.
     pub device: u32,
-    /// Leading blocks on any tier, at least 1.
-    pub reach: u32,
-    /// Of `reach`: blocks that are not on the device but in the host's memory.
+    /// Prefix length across all tiers, at least 1.
+    pub total: u32,
+    /// Blocks of `total` that are in host memory but not on the device.
     pub host: u32,
-    /// Of `reach`: blocks that are on disk alone.
+    /// Blocks of `total` that are only on disk.
     pub disk: u32,
 }
 
-/// One rank of a worker that holds the beginning of a chain.
+/// An [`Overlap`] resolved to its worker and rank.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Match {
-    /// Which worker.
+pub struct PrefixMatch {
+    /// The worker that caches the prefix.
     pub worker: WorkerId,
-    /// In which life.
+    /// The worker's incarnation.
     pub incarnation: Incarnation,
-    /// Which of its ranks.
+    /// Data-parallel rank.
     pub rank: u16,
-    /// Leading blocks it holds on its device without a hole.
+    /// Prefix length on the device, in blocks.
     pub depth: usize,
-    /// Leading blocks it holds on any tier without a hole, at least 1.
-    pub reach: usize,
-    /// Of `reach`: blocks to load from the host's memory.
+    /// Prefix length across all tiers, at least 1.
+    pub total_depth: usize,
+    /// Blocks of `total_depth` to onboard from host memory.
     pub host: usize,
-    /// Of `reach`: blocks to load from disk.
+    /// Blocks of `total_depth` to onboard from disk.
     pub disk: usize,
 }

@@ -1,8 +1,7 @@
-//! Pages of 64 blocks: their hashes, who holds them on which tier, and which follows which.
+//! Pages of 64 block slots, each with a hash, per-tier owner masks and a parent link.
 //!
-//! Called by the shard alone. Blocks are put down in the order in which they come, so a chain lies in one piece most of
-//! the time; a page is given back when its last block has gone. A set of holders is one word: a shard has 64 lanes.
-//! Bounds: 26 bytes a block in a full page; 16 more where a lower tier is in use.
+//! Slots are allocated in arrival order, so chains are mostly contiguous. A page is freed with its
+//! last block. A full page takes 26 bytes per block, plus 16 if any block is offloaded.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -12,383 +11,376 @@ use starling_ids::BlockHash;
 use crate::tier::Tier;
 use super::prefetch::prefetch;
 
-/// Blocks in a page.
-pub(super) const PAGE: usize = 64;
-/// Blocks that share one summary.
-pub(super) const SEGMENT: usize = 16;
-/// Pages kept for others to come: 100 KiB.
-const SPARE: usize = 64;
-/// Pages that memory is asked for together: 25 KiB.
-const TOGETHER: usize = 16;
-/// Bytes that the allocator should have at hand then, for these and for segments of tables.
-const RESERVE: usize = 64 << 10;
-/// No page, no place.
-pub(super) const NONE: u32 = u32::MAX;
+pub(super) const PAGE_SLOTS: usize = 64;
+/// Slots covered by one `common_owners` summary.
+pub(super) const SEGMENT_SLOTS: usize = 16;
+/// Freed pages kept for reuse (100 KiB).
+const MAX_SPARE_PAGES: usize = 64;
+/// Pages preallocated at a time (25 KiB).
+const ALLOC_BATCH_PAGES: usize = 16;
+/// Heap growth requested before each batch, for pages and hash table segments.
+const HEAP_RESERVE_BYTES: usize = 64 << 10;
+/// Sentinel for a missing page or slot.
+pub(super) const INVALID_ID: u32 = u32::MAX;
 
-/// A place: page number and place in the page.
-pub(super) type Place = u32;
+/// `page_id * PAGE_SLOTS + offset`.
+pub(super) type SlotId = u32;
 
-/// (page, place in the page).
-pub(super) fn split(place: Place) -> (u32, usize) {
-    (place / PAGE as u32, place as usize % PAGE)
+/// Returns `(page_id, offset)`.
+pub(super) fn split_slot(slot: SlotId) -> (u32, usize) {
+    (slot / PAGE_SLOTS as u32, slot as usize % PAGE_SLOTS)
 }
 
-/// Who holds the blocks of a page below the device.
+/// Per-slot owner masks for the offload tiers.
 #[derive(Debug, Clone)]
-pub(super) struct Lower {
-    pub(super) host: [u64; PAGE],
-    pub(super) disk: [u64; PAGE],
+pub(super) struct OffloadOwners {
+    pub(super) host: [u64; PAGE_SLOTS],
+    pub(super) disk: [u64; PAGE_SLOTS],
 }
 
-/// See the module. A set of places is a word, bit by bit.
+/// A page of block slots. Sets of slots and sets of lanes are both `u64` bitmasks.
 #[derive(Debug)]
 pub(super) struct Page {
-    /// The hashes; of a place that is not live, the last one that was there.
-    pub(super) hashes: [BlockHash; PAGE],
-    /// Lanes that hold each block on their device.
-    pub(super) device: [u64; PAGE],
-    /// Lanes that hold all 16 blocks of a segment on their device. May lack a lane, never has one too many.
-    pub(super) all: [u64; PAGE / SEGMENT],
-    /// Places that hold the child of the place before them.
+    /// A freed slot keeps its last hash.
+    pub(super) hashes: [BlockHash; PAGE_SLOTS],
+    /// Per slot, the lanes that cache the block on the device.
+    pub(super) device: [u64; PAGE_SLOTS],
+    /// Per segment, a subset of the lanes that cache all 16 blocks on the device.
+    pub(super) common_owners: [u64; PAGE_SLOTS / SEGMENT_SLOTS],
+    /// Slots whose block is the child of the previous slot's.
     pub(super) links: u64,
-    /// Places in use.
+    /// Slots in use.
     pub(super) live: u64,
-    /// Places that a look-up went through lately.
-    pub(super) touched: AtomicU64,
-    /// Places given out so far, in order.
-    pub(super) fill: u32,
-    /// The page that was opened when this one was full; a hint.
+    /// CLOCK reference bits, set by lookups.
+    pub(super) referenced: AtomicU64,
+    /// Number of slots allocated so far, in order.
+    pub(super) allocated: u32,
+    /// The page opened after this one. May be stale.
     pub(super) next: u32,
-    /// The one that was full when this one was opened; a hint.
-    pub(super) last: u32,
-    /// When it was opened, in pages opened before.
-    pub(super) born: u32,
-    pub(super) lower: Option<Box<Lower>>,
+    /// The page opened before this one. May be stale.
+    pub(super) prev: u32,
+    /// Logical creation time: the number of pages opened earlier.
+    pub(super) created_at: u32,
+    pub(super) offloaded: Option<Box<OffloadOwners>>,
 }
 
 impl Page {
-    const fn new(born: u32) -> Self {
+    const fn new(created_at: u32) -> Self {
         Self {
-            hashes: [BlockHash(0); PAGE],
-            device: [0; PAGE],
-            all: [0; PAGE / SEGMENT],
+            hashes: [BlockHash(0); PAGE_SLOTS],
+            device: [0; PAGE_SLOTS],
+            common_owners: [0; PAGE_SLOTS / SEGMENT_SLOTS],
             links: 0,
             live: 0,
-            touched: AtomicU64::new(0),
-            fill: 0,
-            next: NONE,
-            last: NONE,
-            born,
-            lower: None,
+            referenced: AtomicU64::new(0),
+            allocated: 0,
+            next: INVALID_ID,
+            prev: INVALID_ID,
+            created_at,
+            offloaded: None,
         }
     }
 
-    /// Memory for pages to come.
-    pub(super) fn some() -> Memory {
-        // The allocator gets memory from the system a few kilobytes at a time, with a call for each: asked for all of it first, it
-        // has that at hand. A compiler that sees no use of it would leave it out.
-        drop(std::hint::black_box(Vec::<u8>::with_capacity(RESERVE)));
-        (0..TOGETHER).map(|_| Box::new(Self::new(0))).collect()
+    pub(super) fn allocate_batch() -> PageBatch {
+        // Grow the heap with one system call instead of one per few kilobytes. `black_box` keeps
+        // the allocation from being optimized out.
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(HEAP_RESERVE_BYTES)));
+        (0..ALLOC_BATCH_PAGES).map(|_| Box::new(Self::new(0))).collect()
     }
 
-    /// As if it were new. The hashes stay: those of places that were not given out are not looked at.
-    fn renew(&mut self, born: u32) {
+    /// Resets everything except the hashes, which are never read for unallocated slots.
+    fn reset(&mut self, created_at: u32) {
         let hashes = self.hashes;
-        *self = Self { hashes, ..Self::new(born) };
+        *self = Self { hashes, ..Self::new(created_at) };
     }
 
-    /// Fetches what a removal reads and writes of a page, before it goes through it.
-    pub(super) fn warm(&self) {
+    pub(super) fn prefetch_for_removal(&self) {
         self.hashes.chunks(4).for_each(|line| prefetch(&line[0]));
         self.device.chunks(8).for_each(|line| prefetch(&line[0]));
         prefetch(&self.links);
     }
 
-    /// Fetches what a look-up reads of a page from a place on.
-    pub(super) fn warm_from(&self, at: usize) {
-        self.device[at..].chunks(8).for_each(|line| prefetch(&line[0]));
-        prefetch(&self.all);
+    /// Prefetches the fields that a lookup starting at `offset` reads.
+    pub(super) fn prefetch_from(&self, offset: usize) {
+        self.device[offset..].chunks(8).for_each(|line| prefetch(&line[0]));
+        prefetch(&self.common_owners);
         prefetch(&self.links);
-        prefetch(&self.hashes[PAGE - 1]);
+        prefetch(&self.hashes[PAGE_SLOTS - 1]);
     }
 
-    /// Fetches what a look-up reads of a page when those that have held all so far hold this page too.
-    pub(super) fn warm_whole(&self) {
-        prefetch(&self.all);
+    /// Prefetches the fields that a lookup reads if no lane's match ends in this page.
+    pub(super) fn prefetch_summary(&self) {
+        prefetch(&self.common_owners);
         prefetch(&self.links);
         prefetch(&self.next);
-        prefetch(&self.hashes[PAGE - 1]);
+        prefetch(&self.hashes[PAGE_SLOTS - 1]);
     }
 
-    /// True when this place is in use and holds this block.
-    pub(super) fn holds(&self, at: usize, hash: BlockHash) -> bool {
-        self.hashes[at] == hash && self.live >> at & 1 == 1
+    /// Returns whether the slot is live and stores `hash`.
+    pub(super) fn contains(&self, offset: usize, hash: BlockHash) -> bool {
+        self.hashes[offset] == hash && self.live >> offset & 1 == 1
     }
 
-    /// How many places from `at` on hold the chain's beginning; the one at `at` does.
+    /// Returns how many slots from `offset` match a prefix of `chain`. The first must match.
     ///
-    /// Hashes are chained, so within a linked stretch one equal hash proves all before it equal.
-    pub(super) fn stretch(&self, at: usize, chain: &[BlockHash]) -> usize {
-        let linked = if at + 1 < PAGE { (!(self.links >> (at + 1))).trailing_zeros() as usize } else { 0 };
-        let most = (1 + linked).min(chain.len()).min(PAGE - at);
-        if self.hashes[at + most - 1] == chain[most - 1] {
-            return most;
+    /// Hashes are chained, so within a linked run one match implies that all earlier slots match.
+    pub(super) fn match_len(&self, offset: usize, chain: &[BlockHash]) -> usize {
+        let linked = if offset + 1 < PAGE_SLOTS { (!(self.links >> (offset + 1))).trailing_zeros() as usize } else { 0 };
+        let max_len = (1 + linked).min(chain.len()).min(PAGE_SLOTS - offset);
+        if self.hashes[offset + max_len - 1] == chain[max_len - 1] {
+            return max_len;
         }
-        // The first that differs lies in between.
-        let (mut equal, mut differs) = (0, most - 1);
+        // Binary search for the first mismatch.
+        let (mut equal, mut differs) = (0, max_len - 1);
         while differs - equal > 1 {
             let middle = equal.midpoint(differs);
-            if self.hashes[at + middle] == chain[middle] { equal = middle } else { differs = middle }
+            if self.hashes[offset + middle] == chain[middle] { equal = middle } else { differs = middle }
         }
         differs
     }
 
-    /// Marks `len` places from `at` on as used by a look-up.
-    pub(super) fn touch(&self, at: usize, len: usize) {
-        let places = (u64::MAX >> (PAGE - len)) << at;
-        if self.touched.load(Ordering::Relaxed) & places != places {
-            self.touched.fetch_or(places, Ordering::Relaxed);
+    /// Sets the reference bits of `len` slots from `offset`.
+    pub(super) fn touch(&self, offset: usize, len: usize) {
+        let slots = (u64::MAX >> (PAGE_SLOTS - len)) << offset;
+        if self.referenced.load(Ordering::Relaxed) & slots != slots {
+            self.referenced.fetch_or(slots, Ordering::Relaxed);
         }
     }
 
     /// Lanes that hold the block on any tier.
-    pub(super) fn holders(&self, at: usize) -> u64 {
-        self.device[at] | self.lower.as_ref().map_or(0, |lower| lower.host[at] | lower.disk[at])
+    pub(super) fn owners(&self, offset: usize) -> u64 {
+        self.device[offset] | self.offloaded.as_ref().map_or(0, |offloaded| offloaded.host[offset] | offloaded.disk[offset])
     }
 
-    /// The holders on one tier.
-    pub(super) fn on(&self, tier: Tier, at: usize) -> u64 {
-        match (tier, &self.lower) {
-            (Tier::Device, _) => self.device[at],
-            (Tier::Host, Some(lower)) => lower.host[at],
-            (Tier::Disk, Some(lower)) => lower.disk[at],
+    pub(super) fn owners_on(&self, tier: Tier, offset: usize) -> u64 {
+        match (tier, &self.offloaded) {
+            (Tier::Device, _) => self.device[offset],
+            (Tier::Host, Some(offloaded)) => offloaded.host[offset],
+            (Tier::Disk, Some(offloaded)) => offloaded.disk[offset],
             (_, None) => 0,
         }
     }
 
-    /// Adds a holder; false when it was one.
-    pub(super) fn add(&mut self, tier: Tier, at: usize, bit: u64) -> bool {
-        let holders = match tier {
-            Tier::Device => &mut self.device[at],
-            Tier::Host => &mut self.lower_mut().host[at],
-            Tier::Disk => &mut self.lower_mut().disk[at],
+    /// Returns `false` if the lane was already an owner.
+    pub(super) fn add_owner(&mut self, tier: Tier, offset: usize, lane_bit: u64) -> bool {
+        let owners = match tier {
+            Tier::Device => &mut self.device[offset],
+            Tier::Host => &mut self.offloaded_mut().host[offset],
+            Tier::Disk => &mut self.offloaded_mut().disk[offset],
         };
-        let added = *holders & bit == 0;
-        *holders |= bit;
+        let added = *owners & lane_bit == 0;
+        *owners |= lane_bit;
         added
     }
 
-    /// Says who holds a block below the device.
-    pub(super) fn set_lower(&mut self, at: usize, host: u64, disk: u64) {
-        let lower = self.lower_mut();
-        (lower.host[at], lower.disk[at]) = (host, disk);
+    pub(super) fn set_offloaded(&mut self, offset: usize, host: u64, disk: u64) {
+        let offloaded = self.offloaded_mut();
+        (offloaded.host[offset], offloaded.disk[offset]) = (host, disk);
     }
 
-    fn lower_mut(&mut self) -> &mut Lower {
-        self.lower.get_or_insert_with(|| Box::new(Lower { host: [0; PAGE], disk: [0; PAGE] }))
+    fn offloaded_mut(&mut self) -> &mut OffloadOwners {
+        self.offloaded.get_or_insert_with(|| Box::new(OffloadOwners { host: [0; PAGE_SLOTS], disk: [0; PAGE_SLOTS] }))
     }
 
-    /// Adds a holder on the device to `len` places from `at` on: those that it did not hold there, the first in the lowest bit.
+    /// Adds a device owner to `len` slots. Returns the newly owned slots as a mask relative to
+    /// `offset`.
     #[inline]
-    pub(super) fn add_run(&mut self, at: usize, len: usize, bit: u64) -> u64 {
+    pub(super) fn add_owner_run(&mut self, offset: usize, len: usize, lane_bit: u64) -> u64 {
         let mut added = 0;
-        for (k, holders) in self.device[at..at + len].iter_mut().enumerate() {
-            added |= u64::from(*holders & bit == 0) << k;
-            *holders |= bit;
+        for (k, owners) in self.device[offset..offset + len].iter_mut().enumerate() {
+            added |= u64::from(*owners & lane_bit == 0) << k;
+            *owners |= lane_bit;
         }
         added
     }
 
-    /// Takes a holder out; false when it was none.
-    pub(super) fn take(&mut self, tier: Tier, at: usize, bit: u64) -> bool {
-        let holders = match (tier, &mut self.lower) {
+    /// Returns `false` if the lane was not an owner.
+    pub(super) fn remove_owner(&mut self, tier: Tier, offset: usize, lane_bit: u64) -> bool {
+        let owners = match (tier, &mut self.offloaded) {
             (Tier::Device, _) => {
-                self.all[at / SEGMENT] &= !bit;
-                &mut self.device[at]
+                self.common_owners[offset / SEGMENT_SLOTS] &= !lane_bit;
+                &mut self.device[offset]
             }
-            (Tier::Host, Some(lower)) => &mut lower.host[at],
-            (Tier::Disk, Some(lower)) => &mut lower.disk[at],
+            (Tier::Host, Some(offloaded)) => &mut offloaded.host[offset],
+            (Tier::Disk, Some(offloaded)) => &mut offloaded.disk[offset],
             (_, None) => return false,
         };
-        let taken = *holders & bit != 0;
-        *holders &= !bit;
-        taken
+        let removed = *owners & lane_bit != 0;
+        *owners &= !lane_bit;
+        removed
     }
 
-    /// How many of these blocks lie here side by side from `at` downwards, all in use; the first one does.
+    /// Returns how many live slots match `hashes`, going backward from `offset`. The first must
+    /// match.
     #[inline]
-    pub(super) fn run_down(&self, at: usize, hashes: &[BlockHash]) -> usize {
-        let below = self.hashes[..=at].iter().rev().zip(hashes).take_while(|(here, hash)| here == hash);
-        let used = (!(self.live << (PAGE - 1 - at))).leading_zeros() as usize;
-        below.count().clamp(1, used.max(1))
+    pub(super) fn match_len_backward(&self, offset: usize, hashes: &[BlockHash]) -> usize {
+        let matching = self.hashes[..=offset].iter().rev().zip(hashes).take_while(|(stored, hash)| stored == hash);
+        let live_len = (!(self.live << (PAGE_SLOTS - 1 - offset))).leading_zeros() as usize;
+        matching.count().clamp(1, live_len.max(1))
     }
 
-    /// Takes a holder out of `len` places from `at` on: the places where it was one on this tier, those of them where it is none
-    /// on any now, and those that nobody of `held` holds any more.
+    /// Removes an owner from `len` slots. Returns three slot masks: removed from `tier`, no longer
+    /// owned by the lane on any tier, and no longer owned by any of `live_lanes`.
     #[inline]
-    pub(super) fn take_tier(&mut self, tier: Tier, at: usize, len: usize, bit: u64, held: u64) -> (u64, u64, u64) {
-        if tier != Tier::Device || self.lower.is_some() {
-            return self.take_each(tier, at, len, bit, held);
+    pub(super) fn remove_owner_run(&mut self, tier: Tier, offset: usize, len: usize, lane_bit: u64, live_lanes: u64) -> (u64, u64, u64) {
+        if tier != Tier::Device || self.offloaded.is_some() {
+            return self.remove_owner_run_tiered(tier, offset, len, lane_bit, live_lanes);
         }
-        let (mut taken, mut empty) = (0, 0);
-        for (k, holders) in self.device[at..at + len].iter_mut().enumerate() {
-            taken |= u64::from(*holders & bit != 0) << (at + k);
-            *holders &= !bit;
-            empty |= u64::from(*holders & held == 0) << (at + k);
+        let (mut removed, mut unowned) = (0, 0);
+        for (k, owners) in self.device[offset..offset + len].iter_mut().enumerate() {
+            removed |= u64::from(*owners & lane_bit != 0) << (offset + k);
+            *owners &= !lane_bit;
+            unowned |= u64::from(*owners & live_lanes == 0) << (offset + k);
         }
-        (at / SEGMENT..=(at + len - 1) / SEGMENT).for_each(|segment| self.all[segment] &= !bit);
-        (taken, taken, empty & taken)
+        (offset / SEGMENT_SLOTS..=(offset + len - 1) / SEGMENT_SLOTS).for_each(|segment| self.common_owners[segment] &= !lane_bit);
+        (removed, removed, unowned & removed)
     }
 
-    fn take_each(&mut self, tier: Tier, at: usize, len: usize, bit: u64, held: u64) -> (u64, u64, u64) {
-        let (mut taken, mut gone, mut empty) = (0, 0, 0);
-        for at in at..at + len {
-            if !self.take(tier, at, bit) {
+    fn remove_owner_run_tiered(&mut self, tier: Tier, offset: usize, len: usize, lane_bit: u64, live_lanes: u64) -> (u64, u64, u64) {
+        let (mut removed, mut fully_removed, mut unowned) = (0, 0, 0);
+        for offset in offset..offset + len {
+            if !self.remove_owner(tier, offset, lane_bit) {
                 continue;
             }
-            let holders = self.holders(at);
-            taken |= 1 << at;
-            gone |= u64::from(holders & bit == 0) << at;
-            empty |= u64::from(holders & held == 0) << at;
+            let owners = self.owners(offset);
+            removed |= 1 << offset;
+            fully_removed |= u64::from(owners & lane_bit == 0) << offset;
+            unowned |= u64::from(owners & live_lanes == 0) << offset;
         }
-        (taken, gone, empty)
+        (removed, fully_removed, unowned)
     }
 
-    /// Takes lanes out of the whole page; the places that nobody in `held` holds any more.
-    pub(super) fn take_lanes(&mut self, lanes: u64, held: u64) -> u64 {
-        let mut empty = 0;
-        let mut any = 0;
-        for (at, holders) in self.device.iter_mut().enumerate() {
-            any |= *holders;
-            *holders &= !lanes;
-            empty |= u64::from(*holders & held == 0) << at;
+    /// Removes `lanes` from every slot. Returns the slots that none of `live_lanes` owns.
+    pub(super) fn remove_lanes(&mut self, lanes: u64, live_lanes: u64) -> u64 {
+        let mut unowned = 0;
+        let mut all_owners = 0;
+        for (offset, owners) in self.device.iter_mut().enumerate() {
+            all_owners |= *owners;
+            *owners &= !lanes;
+            unowned |= u64::from(*owners & live_lanes == 0) << offset;
         }
-        self.all.iter_mut().for_each(|all| *all &= !lanes);
-        if let Some(lower) = &mut self.lower {
-            for (at, (host, disk)) in lower.host.iter_mut().zip(&mut lower.disk).enumerate() {
-                any |= *host | *disk;
+        self.common_owners.iter_mut().for_each(|common_owners| *common_owners &= !lanes);
+        if let Some(offloaded) = &mut self.offloaded {
+            for (offset, (host, disk)) in offloaded.host.iter_mut().zip(&mut offloaded.disk).enumerate() {
+                all_owners |= *host | *disk;
                 *host &= !lanes;
                 *disk &= !lanes;
-                if (*host | *disk) & held != 0 {
-                    empty &= !(1 << at);
+                if (*host | *disk) & live_lanes != 0 {
+                    unowned &= !(1 << offset);
                 }
             }
         }
-        if any & lanes == 0 { 0 } else { empty & self.live }
+        if all_owners & lanes == 0 { 0 } else { unowned & self.live }
     }
 
-    /// Brings a segment's summary up to date.
-    pub(super) fn sum(&mut self, segment: usize) {
-        let holders = &self.device[segment * SEGMENT..(segment + 1) * SEGMENT];
-        self.all[segment] = holders.iter().fold(u64::MAX, |all, holders| all & holders);
+    pub(super) fn update_summary(&mut self, segment: usize) {
+        let owners = &self.device[segment * SEGMENT_SLOTS..(segment + 1) * SEGMENT_SLOTS];
+        self.common_owners[segment] = owners.iter().fold(u64::MAX, |common_owners, owners| common_owners & owners);
     }
 
-    /// A place is out of use. Its hash stays, so that the block finds its old place when it comes back soon.
-    pub(super) fn bury(&mut self, at: usize) {
-        self.live &= !(1 << at);
-        self.links &= !(1 << at);
-        if at + 1 < PAGE {
-            self.links &= !(1 << (at + 1));
+    /// Frees a slot but keeps its hash, so the block can reclaim the slot if it is stored again.
+    pub(super) fn free_slot(&mut self, offset: usize) {
+        self.live &= !(1 << offset);
+        self.links &= !(1 << offset);
+        if offset + 1 < PAGE_SLOTS {
+            self.links &= !(1 << (offset + 1));
         }
-        self.device[at] = 0;
-        if let Some(lower) = &mut self.lower {
-            (lower.host[at], lower.disk[at]) = (0, 0);
+        self.device[offset] = 0;
+        if let Some(offloaded) = &mut self.offloaded {
+            (offloaded.host[offset], offloaded.disk[offset]) = (0, 0);
         }
-        *self.touched.get_mut() &= !(1 << at);
+        *self.referenced.get_mut() &= !(1 << offset);
     }
 }
 
-/// Memory for pages: each box becomes one.
-pub(super) type Memory = Vec<Box<Page>>;
+pub(super) type PageBatch = Vec<Box<Page>>;
 
-/// What a page that was given back looks like.
-static GONE: Page = Page::new(0);
+/// Placeholder returned for freed pages.
+static EMPTY_PAGE: Page = Page::new(0);
 
 /// All pages of a shard.
 #[derive(Debug)]
-pub(super) struct Pages {
+pub(super) struct PageArena {
     pages: Vec<Option<Box<Page>>>,
-    /// Live places of each page.
+    /// Live slot count per page.
     live: Vec<u8>,
     free: Vec<u32>,
-    /// Memory for pages to come, mostly of pages that were given back: to ask for it takes as long as a section.
-    spare: Memory,
+    /// Preallocated and recycled pages. An allocation takes as long as a whole critical section.
+    spare: PageBatch,
     /// The page that new blocks go to.
     pub(super) open: u32,
-    /// Places in use.
+    /// Total live slots.
     pub(super) blocks: usize,
     opened: u32,
 }
 
-impl Default for Pages {
+impl Default for PageArena {
     fn default() -> Self {
         Self {
             pages: Vec::new(),
             live: Vec::new(),
             free: Vec::new(),
             spare: Vec::new(),
-            open: NONE,
+            open: INVALID_ID,
             blocks: 0,
             opened: 0,
         }
     }
 }
 
-impl Pages {
-    /// A page; one of nothing when it was given back.
+impl PageArena {
+    /// Returns the page, or an empty placeholder if it was freed.
     pub(super) fn get(&self, page: u32) -> &Page {
-        self.pages.get(page as usize).and_then(Option::as_deref).unwrap_or(&GONE)
+        self.pages.get(page as usize).and_then(Option::as_deref).unwrap_or(&EMPTY_PAGE)
     }
 
-    /// A page; none when it was given back.
     pub(super) fn get_mut(&mut self, page: u32) -> Option<&mut Page> {
         self.pages.get_mut(page as usize)?.as_deref_mut()
     }
 
-    /// The hash at a place.
-    pub(super) fn hash(&self, place: Place) -> BlockHash {
-        let (page, at) = split(place);
-        self.get(page).hashes[at]
+    pub(super) fn hash(&self, slot: SlotId) -> BlockHash {
+        let (page, offset) = split_slot(slot);
+        self.get(page).hashes[offset]
     }
 
-    /// Puts a block down, of nobody yet and linked to none.
-    pub(super) fn append(&mut self, hash: BlockHash) -> Place {
-        if self.open == NONE || self.get(self.open).fill as usize == PAGE {
+    /// Appends an unowned, unlinked block.
+    pub(super) fn append(&mut self, hash: BlockHash) -> SlotId {
+        if self.open == INVALID_ID || self.get(self.open).allocated as usize == PAGE_SLOTS {
             self.open_page();
         }
         let open = self.open;
-        let Some(page) = self.get_mut(open) else { return NONE };
-        let at = page.fill as usize;
-        page.fill += 1;
-        page.hashes[at] = hash;
-        page.live |= 1 << at;
+        let Some(page) = self.get_mut(open) else { return INVALID_ID };
+        let offset = page.allocated as usize;
+        page.allocated += 1;
+        page.hashes[offset] = hash;
+        page.live |= 1 << offset;
         self.live[open as usize] += 1;
         self.blocks += 1;
-        open * PAGE as u32 + at as u32
+        open * PAGE_SLOTS as u32 + offset as u32
     }
 
-    /// Puts linked blocks down at the end of the open page, which ends at `at` and has room.
+    /// Appends linked blocks at `offset`, the end of the open page. They must fit.
     #[inline]
-    pub(super) fn append_run(&mut self, at: usize, hashes: &[BlockHash]) {
+    pub(super) fn append_run(&mut self, offset: usize, hashes: &[BlockHash]) {
         let open = self.open;
         let Some(page) = self.get_mut(open).filter(|_| !hashes.is_empty()) else { return };
-        page.hashes[at..at + hashes.len()].copy_from_slice(hashes);
-        page.fill += hashes.len() as u32;
-        let places = (u64::MAX >> (PAGE - hashes.len())) << at;
-        page.live |= places;
-        page.links |= places;
+        page.hashes[offset..offset + hashes.len()].copy_from_slice(hashes);
+        page.allocated += hashes.len() as u32;
+        let slots = (u64::MAX >> (PAGE_SLOTS - hashes.len())) << offset;
+        page.live |= slots;
+        page.links |= slots;
         self.live[open as usize] += hashes.len() as u8;
         self.blocks += hashes.len();
     }
 
     fn open_page(&mut self) {
         let mut page = self.spare.pop().unwrap_or_else(|| Box::new(Page::new(0)));
-        page.renew(self.opened);
+        page.reset(self.opened);
         self.opened = self.opened.wrapping_add(1);
-        let number = match self.free.pop() {
-            Some(number) => {
-                self.pages[number as usize] = Some(page);
-                number
+        let page_id = match self.free.pop() {
+            Some(page_id) => {
+                self.pages[page_id as usize] = Some(page);
+                page_id
             }
             None => {
                 self.pages.push(Some(page));
@@ -396,104 +388,100 @@ impl Pages {
                 self.pages.len() as u32 - 1
             }
         };
-        let last = std::mem::replace(&mut self.open, number);
-        if let Some(page) = self.get_mut(number) {
-            page.last = last;
+        let prev = std::mem::replace(&mut self.open, page_id);
+        if let Some(page) = self.get_mut(page_id) {
+            page.prev = prev;
         }
-        match self.get_mut(last) {
-            Some(page) if page.live == 0 => self.free_page(last),
-            Some(page) => page.next = number,
+        match self.get_mut(prev) {
+            Some(page) if page.live == 0 => self.free_page(prev),
+            Some(page) => page.next = page_id,
             None => {}
         }
     }
 
-    /// A block that was buried here is back.
-    pub(super) fn revive(&mut self, place: Place) {
-        let (page, at) = split(place);
-        if let Some(found) = self.get_mut(page) {
-            found.live |= 1 << at;
+    /// Marks a freed slot as live again.
+    pub(super) fn revive(&mut self, slot: SlotId) {
+        let (page, offset) = split_slot(slot);
+        if let Some(entry) = self.get_mut(page) {
+            entry.live |= 1 << offset;
             self.live[page as usize] += 1;
             self.blocks += 1;
         }
     }
 
-    /// Takes places out of use; a page without any is given back.
-    pub(super) fn bury(&mut self, page: u32, places: u64) {
-        let Some(found) = self.get_mut(page) else { return };
-        ones(places).for_each(|at| found.bury(at));
-        let empty = found.live == 0;
-        let buried = places.count_ones();
-        self.live[page as usize] -= buried as u8;
-        self.blocks -= buried as usize;
-        if empty && page != self.open {
+    /// Frees the slots in the mask, and the page too if it is empty and not open.
+    pub(super) fn free_slots(&mut self, page: u32, slots: u64) {
+        let Some(entry) = self.get_mut(page) else { return };
+        set_bits(slots).for_each(|offset| entry.free_slot(offset));
+        let is_empty = entry.live == 0;
+        let freed = slots.count_ones();
+        self.live[page as usize] -= freed as u8;
+        self.blocks -= freed as usize;
+        if is_empty && page != self.open {
             self.free_page(page);
         }
     }
 
-    /// Gives a place the holders of another, without those in `gone`.
-    pub(super) fn copy_holders(&mut self, from: u32, at: usize, to: u32, place: usize, gone: u64) {
+    /// Copies a slot's owners, except `retired_lanes`, and its reference bit to another slot.
+    pub(super) fn copy_owners(&mut self, from: u32, offset: usize, to: u32, target_offset: usize, retired_lanes: u64) {
         let page = self.get(from);
-        let device = page.device[at] & !gone;
-        let lower = page.lower.as_ref().map_or((0, 0), |lower| (lower.host[at] & !gone, lower.disk[at] & !gone));
-        let touched = page.touched.load(Ordering::Relaxed) >> at & 1;
+        let device = page.device[offset] & !retired_lanes;
+        let offloaded = page.offloaded.as_ref().map_or((0, 0), |offloaded| (offloaded.host[offset] & !retired_lanes, offloaded.disk[offset] & !retired_lanes));
+        let referenced = page.referenced.load(Ordering::Relaxed) >> offset & 1;
         let Some(page) = self.get_mut(to) else { return };
-        page.device[place] = device;
-        if lower != (0, 0) {
-            page.set_lower(place, lower.0, lower.1);
+        page.device[target_offset] = device;
+        if offloaded != (0, 0) {
+            page.set_offloaded(target_offset, offloaded.0, offloaded.1);
         }
-        *page.touched.get_mut() |= touched << place;
-        if place % SEGMENT == SEGMENT - 1 {
-            page.sum(place / SEGMENT);
+        *page.referenced.get_mut() |= referenced << target_offset;
+        if target_offset % SEGMENT_SLOTS == SEGMENT_SLOTS - 1 {
+            page.update_summary(target_offset / SEGMENT_SLOTS);
         }
     }
 
-    /// Whether the next page would have to ask for memory.
-    pub(super) fn wants_memory(&self) -> bool {
+    pub(super) fn needs_spare_pages(&self) -> bool {
         self.spare.is_empty()
     }
 
-    /// Takes memory for pages to come.
-    pub(super) fn keep(&mut self, memory: Memory) {
+    pub(super) fn add_spare_pages(&mut self, memory: PageBatch) {
         self.spare.extend(memory);
     }
 
     fn free_page(&mut self, page: u32) {
         let memory = self.pages[page as usize].take();
-        self.spare.extend(memory.filter(|_| self.spare.len() < SPARE));
+        self.spare.extend(memory.filter(|_| self.spare.len() < MAX_SPARE_PAGES));
         self.free.push(page);
     }
 
-    /// Page numbers go from 0 up to this.
-    pub(super) fn numbers(&self) -> u32 {
+    /// Exclusive upper bound of page IDs.
+    pub(super) fn id_limit(&self) -> u32 {
         self.pages.len() as u32
     }
 
-    /// Pages that exist.
+    /// Number of pages in use.
     pub(super) fn count(&self) -> usize {
         self.pages.len() - self.free.len()
     }
 
-    /// Live places of a page.
-    pub(super) fn live_in(&self, page: u32) -> usize {
+    pub(super) fn live_slots(&self, page: u32) -> usize {
         self.live.get(page as usize).map_or(0, |live| usize::from(*live))
     }
 
-    /// Bytes, from capacities.
     pub(super) fn heap_bytes(&self) -> usize {
-        let lower = self.pages.iter().flatten().filter(|page| page.lower.is_some()).count();
+        let offloaded = self.pages.iter().flatten().filter(|page| page.offloaded.is_some()).count();
         let pages =
-            (self.count() + self.spare.len()) * std::mem::size_of::<Page>() + lower * std::mem::size_of::<Lower>();
+            (self.count() + self.spare.len()) * std::mem::size_of::<Page>() + offloaded * std::mem::size_of::<OffloadOwners>();
         pages + self.pages.capacity() * 8 + self.live.capacity() + self.free.capacity() * 4
     }
 }
 
-/// The bits that are set, lowest first.
-pub(super) fn ones(mut word: u64) -> impl Iterator<Item = usize> {
+/// Iterates over the indices of set bits, lowest first.
+pub(super) fn set_bits(mut mask: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
-        let at = word.trailing_zeros() as usize;
-        (word != 0).then(|| {
-            word &= word - 1;
-            at
+        let offset = mask.trailing_zeros() as usize;
+        (mask != 0).then(|| {
+            mask &= mask - 1;
+            offset
         })
     })
 }

@@ -1,406 +1,404 @@
-//! One shard of the index: up to 64 lanes, each one rank of one life of one worker, and the blocks they hold.
+//! One shard of the prefix index: up to 64 lanes, one per worker rank, and their blocks.
 //!
-//! Called by the index, which holds its lock; every change of a (lane, block) pair goes through here, so that counts and
-//! digests agree. Never: reads a clock, waits, or looks at another shard.
-//! Bounds: a call costs its blocks, plus upkeep in proportion to them.
+//! Writes keep each lane's counts and digests consistent with the pages. Their cost, including
+//! maintenance, is linear in the number of blocks.
 
 use starling_ids::BlockHash;
 
-use super::blocks::Blocks;
-use super::blocks::Prints;
-use super::blocks::QUANTUM;
-use super::blocks::prints;
-use super::page::PAGE;
-use super::page::Place;
-use super::page::SEGMENT;
-use super::page::ones;
-use super::page::split;
+use super::blocks::BlockStore;
+use super::blocks::FingerprintBatch;
+use super::blocks::BATCH_SIZE;
+use super::blocks::fingerprint_batch;
+use super::page::PAGE_SLOTS;
+use super::page::SlotId;
+use super::page::SEGMENT_SLOTS;
+use super::page::set_bits;
+use super::page::split_slot;
 use crate::tier::Tier;
-use super::hash_table::Print;
-use super::hash_table::Table;
+use super::hash_table::Fingerprint;
+use super::hash_table::SlotTable;
 use crate::hash::BucketDigests;
 
-/// Blocks written in one section at most, when nobody waits for its end.
-const SECTION: usize = 256;
-/// Lanes of a shard: one bit each in a word.
+/// Maximum blocks written in one critical section when no reader is waiting.
+const MAX_BLOCKS_PER_LOCK: usize = 256;
+/// Lanes per shard, one per bit of an owner mask.
 pub(super) const LANES: usize = 64;
 
-/// What a lane holds on one tier.
+/// Block count and digests of one lane on one tier.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct TierSummary {
     pub(super) blocks: usize,
     pub(super) digests: BucketDigests,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Lane {
-    pub(super) ledgers: [Ledger; 3],
-    /// Where the blocks are that it holds on any tier; after it was given up, until it has been swept, those it held.
-    pub(super) table: Table,
+    pub(super) summaries: [TierSummary; 3],
+    /// Slots of the lane's blocks on all tiers. A retired lane keeps its table until it is swept.
+    pub(super) table: SlotTable,
 }
 
-/// See the module. A set of lanes is a word, bit by bit.
+/// Shard state. Sets of lanes are `u64` bitmasks.
 #[derive(Debug, Default)]
 pub(super) struct Shard {
-    pub(super) blocks: Blocks,
+    pub(super) blocks: BlockStore,
     pub(super) lanes: Vec<Lane>,
-    /// Counts the uses of each lane; beside each other, for a look-up reads many.
+    /// Generation of each lane, stored contiguously because a lookup reads many.
     pub(super) generations: Vec<u32>,
-    /// Lanes that look-ups see.
+    /// Lanes visible to lookups.
     pub(super) active: u64,
-    /// Lanes that are being filled.
+    /// Lanes being rebuilt from an inventory.
     pub(super) hidden: u64,
-    /// Lanes that were given up and are being swept out of the pages.
-    pub(super) dying: u64,
-    /// Lanes that were given up since the sweep began: the next one is theirs.
-    pub(super) queued: u64,
-    /// Pages to sweep.
-    pub(super) sweep: std::ops::Range<u32>,
-    /// Page to look at next for one that is nearly empty.
-    pub(super) clean: u32,
-    /// Page to evict from next.
-    pub(super) oldest: std::collections::VecDeque<(u32, u32)>,
-    /// Pairs of all lanes on all tiers.
-    pub(super) pairs: usize,
-    /// Of these: not on the device.
-    pub(super) lower: usize,
+    /// Retired lanes that the current sweep is clearing from the pages.
+    pub(super) sweeping: u64,
+    /// Retired lanes waiting for the next sweep.
+    pub(super) sweep_pending: u64,
+    /// Pages remaining in the current sweep.
+    pub(super) sweep_range: std::ops::Range<u32>,
+    /// Next page to consider for compaction.
+    pub(super) compaction_cursor: u32,
+    /// `(page_id, created_at)`, oldest first.
+    pub(super) eviction_queue: std::collections::VecDeque<(u32, u32)>,
+    /// Entries across all lanes and tiers.
+    pub(super) entries: usize,
+    /// Entries on offload tiers.
+    pub(super) offloaded: usize,
 }
 
-/// Where an event's blocks go.
+/// The lane and tier that an operation applies to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Target {
+pub(super) struct LaneTarget {
     pub(super) lane: usize,
     pub(super) generation: u32,
     pub(super) tier: Tier,
 }
 
-/// What a section wrote.
+/// Progress made in one critical section.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Written {
-    /// Of the blocks it was given, the first so many.
+pub(super) struct WriteProgress {
+    /// Input blocks consumed.
     pub(super) blocks: usize,
-    /// Pairs that came or went by it.
-    pub(super) pairs: usize,
+    /// Entries added or removed.
+    pub(super) entries: usize,
 }
 
-/// The lane has another use by now.
+/// The lane's generation no longer matches the caller's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Retired;
+pub(super) struct LaneRetired;
 
 impl Shard {
-    /// Lanes whose pairs count.
-    pub(super) fn held(&self) -> u64 {
+    pub(super) fn live_lanes(&self) -> u64 {
         self.active | self.hidden
     }
 
-    pub(super) fn lane(&self, lane: usize, generation: u32) -> Result<&Lane, Retired> {
-        self.lanes.get(lane).filter(|_| self.generations[lane] == generation).ok_or(Retired)
+    pub(super) fn lane(&self, lane: usize, generation: u32) -> Result<&Lane, LaneRetired> {
+        self.lanes.get(lane).filter(|_| self.generations[lane] == generation).ok_or(LaneRetired)
     }
 
-    /// Takes an unused lane, seen by look-ups or hidden; none when all are in use.
-    pub(super) fn open_lane(&mut self, seen: bool) -> Option<(usize, u32)> {
-        let free = |shard: &Self| !(shard.held() | shard.dying | shard.queued);
+    /// Allocates a lane and returns its index and generation, or `None` if all are in use.
+    pub(super) fn open_lane(&mut self, visible: bool) -> Option<(usize, u32)> {
+        let free = |shard: &Self| !(shard.live_lanes() | shard.sweeping | shard.sweep_pending);
         if free(self) == 0 {
             self.sweep_all();
         }
-        let lane = ones(free(self)).next()?;
+        let lane = set_bits(free(self)).next()?;
         while self.lanes.len() <= lane {
             self.lanes.push(Lane::default());
             self.generations.push(0);
         }
-        let set = if seen { &mut self.active } else { &mut self.hidden };
+        let set = if visible { &mut self.active } else { &mut self.hidden };
         *set |= 1 << lane;
         Some((lane, self.generations[lane]))
     }
 
-    /// Discards all contents. Generations advance so that existing holders become invalid.
+    /// Discards all contents. Generations advance to invalidate existing owner handles.
     pub(super) fn clear(&mut self) {
         let generations: Vec<_> = self.generations.iter().map(|generation| generation.wrapping_add(1)).collect();
         let lanes = generations.iter().map(|_| Lane::default()).collect();
         *self = Self { lanes, generations, ..Self::default() };
     }
 
-    /// A hidden lane is seen from now on.
-    pub(super) fn show(&mut self, lane: usize) {
+    /// Makes a hidden lane visible to lookups.
+    pub(super) fn activate(&mut self, lane: usize) {
         self.hidden &= !(1 << lane);
         self.active |= 1 << lane;
     }
 
-    /// Gives a lane up and all it holds; how many pairs that were. Costs nothing in proportion to them here: upkeep sweeps.
+    /// Retires a lane and returns its entry count. Large shards sweep the entries incrementally.
     pub(super) fn retire(&mut self, lane: usize) -> usize {
-        let Some(found) = self.lanes.get_mut(lane) else { return 0 };
+        let Some(state) = self.lanes.get_mut(lane) else { return 0 };
         self.generations[lane] = self.generations[lane].wrapping_add(1);
-        let table = std::mem::take(&mut found.table);
-        let gone = std::mem::replace(found, Lane { table, ..Lane::default() });
-        let of = |tier: Tier| gone.ledgers[tier as usize].blocks;
-        let (device, lower) = (of(Tier::Device), of(Tier::Host) + of(Tier::Disk));
-        self.pairs -= device + lower;
-        self.lower -= lower;
+        let table = std::mem::take(&mut state.table);
+        let retired = std::mem::replace(state, Lane { table, ..Lane::default() });
+        let blocks_on = |tier: Tier| retired.summaries[tier as usize].blocks;
+        let (device, offloaded) = (blocks_on(Tier::Device), blocks_on(Tier::Host) + blocks_on(Tier::Disk));
+        self.entries -= device + offloaded;
+        self.offloaded -= offloaded;
         self.active &= !(1 << lane);
         self.hidden &= !(1 << lane);
-        if self.pairs == 0 {
-            self.forget_all();
-        } else if device + lower > 0 {
-            self.queued |= 1 << lane;
+        if self.entries == 0 {
+            self.reset_storage();
+        } else if device + offloaded > 0 {
+            self.sweep_pending |= 1 << lane;
             self.sweep_if_small();
         }
-        device + lower
+        device + offloaded
     }
 
-    /// A lane holds a chain after `parent`: as much of it as one section writes. `wanted` says whether others wait for its end.
+    /// Stores as much of `chain` as fits in one critical section.
     pub(super) fn store(
         &mut self,
-        target: Target,
+        target: LaneTarget,
         parent: Option<BlockHash>,
         chain: &[BlockHash],
-        wanted: impl Fn() -> bool,
-    ) -> Result<Written, Retired> {
+        readers_waiting: impl Fn() -> bool,
+    ) -> Result<WriteProgress, LaneRetired> {
         self.lane(target.lane, target.generation)?;
-        let mut before = parent.and_then(|hash| self.find(target.lane, hash));
-        let written = self.section(
+        let mut parent_slot = parent.and_then(|hash| self.find(target.lane, hash));
+        let progress = self.write_batches(
             chain,
-            wanted,
-            |shard, some| {
+            readers_waiting,
+            |shard, batch| {
                 let table = &shard.lanes[target.lane].table;
-                prints(some, |print| {
-                    table.warm(print);
-                    shard.blocks.warm(print);
+                fingerprint_batch(batch, |fingerprint| {
+                    table.prefetch(fingerprint);
+                    shard.blocks.prefetch(fingerprint);
                 })
             },
-            |shard, some, prints| shard.store_some(target, &mut before, some, prints),
+            |shard, batch, fingerprints| shard.store_batch(target, &mut parent_slot, batch, fingerprints),
         );
-        self.lanes[target.lane].ledgers[target.tier as usize].blocks += written.pairs;
-        self.pairs += written.pairs;
+        self.lanes[target.lane].summaries[target.tier as usize].blocks += progress.entries;
+        self.entries += progress.entries;
         if target.tier != Tier::Device {
-            self.lower += written.pairs;
+            self.offloaded += progress.entries;
         }
-        Ok(written)
+        Ok(progress)
     }
 
-    /// Writes blocks, some at a time, until all are written, others wait, or the shard wants something first. `ready` fetches
-    /// what `write` reads of some: the next ones are on their way while these are written, and when others have their turn.
+    /// Writes batches until done, a reader is waiting or maintenance is due. Each batch is
+    /// prefetched while the previous one is written.
     #[inline]
-    fn section(
+    fn write_batches(
         &mut self,
         blocks: &[BlockHash],
-        wanted: impl Fn() -> bool,
-        ready: impl Fn(&Self, &[BlockHash]) -> Prints,
-        mut write: impl FnMut(&mut Self, &[BlockHash], &[Print]) -> usize,
-    ) -> Written {
-        let quantum = |from: usize| &blocks[from..blocks.len().min(from + QUANTUM)];
-        let mut written = Written { blocks: 0, pairs: 0 };
-        let mut prints = [ready(self, quantum(0)), Prints::default()];
-        for turn in (0..2).cycle() {
-            let some = quantum(written.blocks);
-            prints[1 - turn] = ready(self, quantum(written.blocks + some.len()));
-            written.pairs += write(self, some, &prints[turn][..some.len()]);
-            written.blocks += some.len();
-            if written.blocks == blocks.len() || written.blocks >= SECTION || wanted() || self.wants().any() {
+        readers_waiting: impl Fn() -> bool,
+        prefetch_batch: impl Fn(&Self, &[BlockHash]) -> FingerprintBatch,
+        mut write: impl FnMut(&mut Self, &[BlockHash], &[Fingerprint]) -> usize,
+    ) -> WriteProgress {
+        let batch_at = |from: usize| &blocks[from..blocks.len().min(from + BATCH_SIZE)];
+        let mut progress = WriteProgress { blocks: 0, entries: 0 };
+        let mut fingerprints = [prefetch_batch(self, batch_at(0)), FingerprintBatch::default()];
+        for current in (0..2).cycle() {
+            let batch = batch_at(progress.blocks);
+            fingerprints[1 - current] = prefetch_batch(self, batch_at(progress.blocks + batch.len()));
+            progress.entries += write(self, batch, &fingerprints[current][..batch.len()]);
+            progress.blocks += batch.len();
+            if progress.blocks == blocks.len() || progress.blocks >= MAX_BLOCKS_PER_LOCK || readers_waiting() || self.maintenance_needs().any() {
                 break;
             }
         }
-        written
+        progress
     }
 
-    fn store_some(
+    fn store_batch(
         &mut self,
-        target: Target,
-        before: &mut Option<Place>,
+        target: LaneTarget,
+        parent_slot: &mut Option<SlotId>,
         chain: &[BlockHash],
-        prints: &[Print],
+        fingerprints: &[Fingerprint],
     ) -> usize {
-        let (mut added, mut at) = (0, 0);
-        while at < chain.len() {
-            let (hash, print) = (chain[at], prints[at]);
-            let known = self.known(*before, hash, print);
-            let place = known.unwrap_or_else(|| self.blocks.add(*before, hash, print));
-            added += self.join(target, place, &chain[at..=at], &prints[at..]);
-            *before = Some(place);
-            at += 1;
-            if known.is_none() {
-                let run = self.blocks.append_run(place, &chain[at..], &prints[at..]);
-                added += self.join(target, place + 1, &chain[at..at + run], &prints[at..]);
-                *before = Some(place + run as u32);
-                at += run;
+        let (mut added, mut offset) = (0, 0);
+        while offset < chain.len() {
+            let (hash, fingerprint) = (chain[offset], fingerprints[offset]);
+            let existing = self.find_existing(*parent_slot, hash, fingerprint);
+            let slot = existing.unwrap_or_else(|| self.blocks.add(*parent_slot, hash, fingerprint));
+            added += self.add_owner(target, slot, &chain[offset..=offset], &fingerprints[offset..]);
+            *parent_slot = Some(slot);
+            offset += 1;
+            if existing.is_none() {
+                let run = self.blocks.append_run(slot, &chain[offset..], &fingerprints[offset..]);
+                added += self.add_owner(target, slot + 1, &chain[offset..offset + run], &fingerprints[offset..]);
+                *parent_slot = Some(slot + run as u32);
+                offset += run;
             }
         }
         added
     }
 
-    /// Where a block is that follows the one at `before`, or an unknown one.
     #[inline]
-    fn known(&mut self, before: Option<Place>, hash: BlockHash, print: Print) -> Option<Place> {
-        let known = self.blocks.child(before, hash, print);
-        // Linked, it would lie beside the block before it: look farther only when that one is not known.
-        if known.is_some() || before.is_some() {
-            return known;
+    fn find_existing(&mut self, parent_slot: Option<SlotId>, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
+        let existing = self.blocks.find_child(parent_slot, hash, fingerprint);
+        // A linked block is adjacent to its parent, so search the lanes only if the parent is
+        // unknown.
+        if existing.is_some() || parent_slot.is_some() {
+            return existing;
         }
-        linked(&self.blocks, &self.lanes, self.held() | self.dying | self.queued, hash, print)
+        find_linked(&self.blocks, &self.lanes, self.live_lanes() | self.sweeping | self.sweep_pending, hash, fingerprint)
     }
 
-    /// The lane holds blocks that lie side by side from `place` on. The pairs that are new. `prints` begin with theirs.
+    /// Adds the lane as owner of consecutive blocks from `slot`. Returns the number of new entries.
     #[inline]
-    fn join(&mut self, target: Target, place: Place, hashes: &[BlockHash], prints: &[Print]) -> usize {
-        let Target { lane, tier, .. } = target;
-        let bit = 1 << lane;
-        let Lane { ledgers, table, .. } = &mut self.lanes[lane];
-        let digests = &mut ledgers[tier as usize].digests;
-        let (number, at) = split(place);
-        let Some(page) = self.blocks.pages.get_mut(number).filter(|_| !hashes.is_empty()) else { return 0 };
-        let (fresh, added) = if tier == Tier::Device && page.lower.is_none() {
-            let added = page.add_run(at, hashes.len(), bit);
+    fn add_owner(&mut self, target: LaneTarget, slot: SlotId, hashes: &[BlockHash], fingerprints: &[Fingerprint]) -> usize {
+        let LaneTarget { lane, tier, .. } = target;
+        let lane_bit = 1 << lane;
+        let Lane { summaries, table, .. } = &mut self.lanes[lane];
+        let digests = &mut summaries[tier as usize].digests;
+        let (page_id, offset) = split_slot(slot);
+        let Some(page) = self.blocks.pages.get_mut(page_id).filter(|_| !hashes.is_empty()) else { return 0 };
+        let (newly_owned, added) = if tier == Tier::Device && page.offloaded.is_none() {
+            let added = page.add_owner_run(offset, hashes.len(), lane_bit);
             (added, added)
         } else {
-            let (mut fresh, mut added) = (0u64, 0u64);
+            let (mut newly_owned, mut added) = (0u64, 0u64);
             for k in 0..hashes.len() {
-                fresh |= u64::from(page.holders(at + k) & bit == 0) << k;
-                added |= u64::from(page.add(tier, at + k, bit)) << k;
+                newly_owned |= u64::from(page.owners(offset + k) & lane_bit == 0) << k;
+                added |= u64::from(page.add_owner(tier, offset + k, lane_bit)) << k;
             }
-            (fresh, added)
+            (newly_owned, added)
         };
-        (at / SEGMENT..=(at + hashes.len() - 1) / SEGMENT).for_each(|segment| page.sum(segment));
-        ones(added).for_each(|k| digests.toggle(hashes[k]));
-        ones(fresh).for_each(|k| table.insert(prints[k], place + k as u32, &self.blocks.pages));
+        (offset / SEGMENT_SLOTS..=(offset + hashes.len() - 1) / SEGMENT_SLOTS).for_each(|segment| page.update_summary(segment));
+        set_bits(added).for_each(|k| digests.toggle(hashes[k]));
+        set_bits(newly_owned).for_each(|k| table.insert(fingerprints[k], slot + k as u32, &self.blocks.pages));
         added.count_ones() as usize
     }
 
-    /// Where a block is that the lane likely holds.
-    fn find(&self, lane: usize, hash: BlockHash) -> Option<Place> {
-        let print = Print::of(hash);
-        let own = self.blocks.in_table(&self.lanes[lane].table, print, hash);
-        let others = self.held() | self.dying | self.queued;
-        own.or_else(|| self.blocks.head(print, hash)).or_else(|| linked(&self.blocks, &self.lanes, others, hash, print))
+    /// Finds a block's slot, trying the table of `lane` first.
+    fn find(&self, lane: usize, hash: BlockHash) -> Option<SlotId> {
+        let fingerprint = Fingerprint::from_hash(hash);
+        let own = self.blocks.find_in_table(&self.lanes[lane].table, fingerprint, hash);
+        let others = self.live_lanes() | self.sweeping | self.sweep_pending;
+        own.or_else(|| self.blocks.find_head(fingerprint, hash)).or_else(|| find_linked(&self.blocks, &self.lanes, others, hash, fingerprint))
     }
 
-    /// A lane holds these blocks no longer: as many of them as one section takes out. See [`Self::store`].
+    /// Removes as many of `hashes` as fit in one critical section.
     pub(super) fn remove(
         &mut self,
-        target: Target,
+        target: LaneTarget,
         hashes: &[BlockHash],
-        wanted: impl Fn() -> bool,
-    ) -> Result<Written, Retired> {
+        readers_waiting: impl Fn() -> bool,
+    ) -> Result<WriteProgress, LaneRetired> {
         self.lane(target.lane, target.generation)?;
-        let (mut last, mut empty) = (None, (0, 0));
-        let written = self.section(
+        let (mut last, mut pending_free) = (None, (0, 0));
+        let progress = self.write_batches(
             hashes,
-            wanted,
-            |shard, some| prints(some, |print| shard.lanes[target.lane].table.warm(print)),
-            |shard, some, prints| shard.remove_some(target, some, prints, &mut last, &mut empty),
+            readers_waiting,
+            |shard, batch| fingerprint_batch(batch, |fingerprint| shard.lanes[target.lane].table.prefetch(fingerprint)),
+            |shard, batch, fingerprints| shard.remove_batch(target, batch, fingerprints, &mut last, &mut pending_free),
         );
-        self.blocks.bury(empty.0, empty.1);
-        self.lanes[target.lane].ledgers[target.tier as usize].blocks -= written.pairs;
-        self.pairs -= written.pairs;
+        self.blocks.free_slots(pending_free.0, pending_free.1);
+        self.lanes[target.lane].summaries[target.tier as usize].blocks -= progress.entries;
+        self.entries -= progress.entries;
         if target.tier != Tier::Device {
-            self.lower -= written.pairs;
+            self.offloaded -= progress.entries;
         }
-        Ok(written)
+        Ok(progress)
     }
 
-    /// `empty`: places of one page that nobody holds any more; they are buried together, when another page is come to.
-    fn remove_some(
+    /// `pending_free` collects one page's unowned slots, which are freed together when the page
+    /// changes.
+    fn remove_batch(
         &mut self,
-        target: Target,
-        hashes: &[BlockHash], prints: &[Print],
-        last: &mut Option<Place>,
-        empty: &mut (u32, u64),
+        target: LaneTarget,
+        hashes: &[BlockHash], fingerprints: &[Fingerprint],
+        last: &mut Option<SlotId>,
+        pending_free: &mut (u32, u64),
     ) -> usize {
-        let Target { lane, tier, .. } = target;
-        let (bit, held) = (1 << lane, self.held());
+        let LaneTarget { lane, tier, .. } = target;
+        let (lane_bit, live_lanes) = (1 << lane, self.live_lanes());
         let Self { blocks, lanes, .. } = self;
-        let Lane { ledgers, table, .. } = &mut lanes[lane];
-        let digests = &mut ledgers[tier as usize].digests;
+        let Lane { summaries, table, .. } = &mut lanes[lane];
+        let digests = &mut summaries[tier as usize].digests;
         let (mut removed, mut k) = (0, 0);
         while k < hashes.len() {
-            let (hash, print) = (hashes[k], prints[k]);
-            let near = last.and_then(|last| beside(blocks, last, hash));
-            let Some(place) = near.or_else(|| blocks.in_table(table, print, hash)) else {
+            let (hash, fingerprint) = (hashes[k], fingerprints[k]);
+            let adjacent = last.and_then(|last| find_adjacent(blocks, last, hash));
+            let Some(slot) = adjacent.or_else(|| blocks.find_in_table(table, fingerprint, hash)) else {
                 k += 1;
                 continue;
             };
-            let (number, at) = split(place);
-            if last.is_none_or(|last| split(last).0 != number) {
-                let page = blocks.pages.get(number);
-                page.warm();
-                // Mostly it goes on there: the tail of a chain leaves first.
-                blocks.pages.get(page.last).warm();
-                blocks.bury(empty.0, empty.1);
-                *empty = (number, 0);
+            let (page_id, offset) = split_slot(slot);
+            if last.is_none_or(|last| split_slot(last).0 != page_id) {
+                let page = blocks.pages.get(page_id);
+                page.prefetch_for_removal();
+                // Chains are evicted tail first, so the previous page is usually next.
+                blocks.pages.get(page.prev).prefetch_for_removal();
+                blocks.free_slots(pending_free.0, pending_free.1);
+                *pending_free = (page_id, 0);
             }
-            let Some(page) = blocks.pages.get_mut(number) else { return removed };
-            let run = page.run_down(at, &hashes[k..]);
-            *last = Some(place + 1 - run as u32);
-            let (taken, gone, unheld) = page.take_tier(tier, at + 1 - run, run, bit, held);
-            empty.1 |= unheld;
-            removed += taken.count_ones() as usize;
-            ones(taken).for_each(|here| digests.toggle(hashes[k + at - here]));
-            for here in ones(gone) {
-                table.remove(prints[k + at - here], number * PAGE as u32 + here as u32, &blocks.pages);
+            let Some(page) = blocks.pages.get_mut(page_id) else { return removed };
+            let run = page.match_len_backward(offset, &hashes[k..]);
+            *last = Some(slot + 1 - run as u32);
+            let (removed_slots, fully_removed, unowned) = page.remove_owner_run(tier, offset + 1 - run, run, lane_bit, live_lanes);
+            pending_free.1 |= unowned;
+            removed += removed_slots.count_ones() as usize;
+            set_bits(removed_slots).for_each(|position| digests.toggle(hashes[k + offset - position]));
+            for position in set_bits(fully_removed) {
+                table.remove(fingerprints[k + offset - position], page_id * PAGE_SLOTS as u32 + position as u32, &blocks.pages);
             }
             k += run;
         }
         removed
     }
 
-    /// The blocks a lane holds on a tier, of one bucket or of all, as they lie.
-    pub(super) fn list(&self, target: Target, bucket: Option<usize>) -> Result<Vec<BlockHash>, Retired> {
+    /// Lists a lane's blocks on one tier in slot order, optionally limited to a digest bucket.
+    pub(super) fn list_blocks(&self, target: LaneTarget, bucket: Option<usize>) -> Result<Vec<BlockHash>, LaneRetired> {
         let lane = self.lane(target.lane, target.generation)?;
-        let mut places: Vec<Place> = lane.table.places().collect();
-        places.sort_unstable();
-        let of = |place: Place| {
-            let (number, at) = split(place);
-            let page = self.blocks.pages.get(number);
-            (page.on(target.tier, at) >> target.lane & 1 == 1).then(|| page.hashes[at])
+        let mut slots: Vec<SlotId> = lane.table.slots().collect();
+        slots.sort_unstable();
+        let hash_if_owned = |slot: SlotId| {
+            let (page_id, offset) = split_slot(slot);
+            let page = self.blocks.pages.get(page_id);
+            (page.owners_on(target.tier, offset) >> target.lane & 1 == 1).then(|| page.hashes[offset])
         };
-        let wanted = |hash: &BlockHash| bucket.is_none_or(|bucket| BucketDigests::bucket(*hash) == bucket);
-        Ok(places.into_iter().filter_map(of).filter(wanted).collect())
+        let in_bucket = |hash: &BlockHash| bucket.is_none_or(|bucket| BucketDigests::bucket(*hash) == bucket);
+        Ok(slots.into_iter().filter_map(hash_if_owned).filter(in_bucket).collect())
     }
 }
 
 #[cfg(test)]
 impl Shard {
-    /// Whether pages, heads, lanes and counts agree.
-    pub(super) fn check(&self) {
-        self.blocks.check();
-        let mut pairs = [[0; 3]; LANES];
-        let mut held = [0; LANES];
-        for number in 0..self.blocks.pages.numbers() {
-            let page = self.blocks.pages.get(number);
-            for at in ones(page.live) {
-                let (place, hash) = (number * PAGE as u32 + at as u32, page.hashes[at]);
-                for lane in ones(page.holders(at) & self.held()) {
-                    let found = self.blocks.in_table(&self.lanes[lane].table, Print::of(hash), hash);
-                    assert_eq!(found, Some(place), "a lane finds what it holds");
-                    held[lane] += 1;
+    pub(super) fn check_invariants(&self) {
+        self.blocks.check_invariants();
+        let mut entries = [[0; 3]; LANES];
+        let mut owned = [0; LANES];
+        for page_id in 0..self.blocks.pages.id_limit() {
+            let page = self.blocks.pages.get(page_id);
+            for offset in set_bits(page.live) {
+                let (slot, hash) = (page_id * PAGE_SLOTS as u32 + offset as u32, page.hashes[offset]);
+                for lane in set_bits(page.owners(offset) & self.live_lanes()) {
+                    let found = self.blocks.find_in_table(&self.lanes[lane].table, Fingerprint::from_hash(hash), hash);
+                    assert_eq!(found, Some(slot), "lane table is missing an owned block");
+                    owned[lane] += 1;
                     for tier in Tier::ALL {
-                        pairs[lane][tier as usize] += (page.on(tier, at) >> lane & 1) as usize;
+                        entries[lane][tier as usize] += (page.owners_on(tier, offset) >> lane & 1) as usize;
                     }
                 }
             }
         }
-        for lane in ones(self.held()) {
-            assert_eq!(self.lanes[lane].table.len(), held[lane], "a lane finds nothing else");
-            let counts = self.lanes[lane].ledgers.each_ref().map(|ledger| ledger.blocks);
-            assert_eq!(counts, pairs[lane], "counts are those of the pages");
+        for lane in set_bits(self.live_lanes()) {
+            assert_eq!(self.lanes[lane].table.len(), owned[lane], "lane table has extra entries");
+            let counts = self.lanes[lane].summaries.each_ref().map(|summary| summary.blocks);
+            assert_eq!(counts, entries[lane], "lane counts must match the pages");
         }
-        assert_eq!(self.pairs, pairs.iter().flatten().sum::<usize>());
-        assert_eq!(self.lower, pairs.iter().map(|tiers| tiers[1] + tiers[2]).sum::<usize>());
+        assert_eq!(self.entries, entries.iter().flatten().sum::<usize>());
+        assert_eq!(self.offloaded, entries.iter().map(|tiers| tiers[1] + tiers[2]).sum::<usize>());
     }
 }
 
-/// Where a linked block is: some lane holds it.
+/// Finds a non-head block by searching the tables of the `candidates` lanes.
 #[cold]
-fn linked(blocks: &Blocks, lanes: &[Lane], among: u64, hash: BlockHash, print: Print) -> Option<Place> {
-    let tables = ones(among).map(|lane| &lanes[lane].table);
-    tables.filter(|table| table.len() > 0).find_map(|table| blocks.in_table(table, print, hash))
+fn find_linked(blocks: &BlockStore, lanes: &[Lane], candidates: u64, hash: BlockHash, fingerprint: Fingerprint) -> Option<SlotId> {
+    let tables = set_bits(candidates).map(|lane| &lanes[lane].table);
+    tables.filter(|table| table.len() > 0).find_map(|table| blocks.find_in_table(table, fingerprint, hash))
 }
 
-/// The place beside `last` that holds this block: removals come in runs, mostly backwards.
+/// Looks for `hash` on either side of `last`. Removals come in runs, usually tail first.
 #[inline]
-fn beside(blocks: &Blocks, last: Place, hash: BlockHash) -> Option<Place> {
-    let (number, at) = split(last);
-    let page = blocks.pages.get(number);
-    if at > 0 && page.holds(at - 1, hash) {
+fn find_adjacent(blocks: &BlockStore, last: SlotId, hash: BlockHash) -> Option<SlotId> {
+    let (page_id, offset) = split_slot(last);
+    let page = blocks.pages.get(page_id);
+    if offset > 0 && page.contains(offset - 1, hash) {
         return Some(last - 1);
     }
-    (at + 1 < PAGE && page.holds(at + 1, hash)).then_some(last + 1)
+    (offset + 1 < PAGE_SLOTS && page.contains(offset + 1, hash)).then_some(last + 1)
 }

@@ -1,14 +1,14 @@
-//! How the bytes of a KV block are laid out, and whether two layouts are one.
+//! Memory layout of KV blocks and compatibility checks between layouts.
 //!
-//! Called where blocks cross an engine's border. Blocks move between equal layouts; a difference is converted
-//! ([`convert()`]) or refused by name.
+//! Blocks transfer directly between equal layouts. Otherwise they are converted with [`convert()`],
+//! or rejected with the mismatched fields.
 
 mod convert;
 
 use std::fmt;
 
-pub use convert::Piece;
-pub use convert::Verdict;
+pub use convert::BlockView;
+pub use convert::LayoutCompatibility;
 pub use convert::convert;
 
 use serde::Deserialize;
@@ -16,7 +16,7 @@ use serde::Serialize;
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 
-/// The number format of keys and values.
+/// Element type of keys and values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KvDtype {
@@ -24,14 +24,14 @@ pub enum KvDtype {
     F32,
     /// IEEE 754, 16 bits.
     F16,
-    /// The upper half of an F32.
+    /// bfloat16.
     Bf16,
     /// 8 bits: 4 of exponent, 3 of mantissa.
     F8E4m3,
 }
 
 impl KvDtype {
-    /// Bytes of one number.
+    /// Returns the size of one element.
     #[must_use]
     pub const fn bytes(self) -> usize {
         match self {
@@ -42,94 +42,94 @@ impl KvDtype {
     }
 }
 
-/// The order of the numbers in a block, slowest dimension first.
+/// Dimension order within a block, outermost first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KvOrder {
-    /// layer, K or V, token, head, dim.
+    /// `[layer, K/V, token, head, dim]`.
     LayerKvTokenHeadDim,
-    /// layer, K or V, head, token, dim.
+    /// `[layer, K/V, head, token, dim]`.
     LayerKvHeadTokenDim,
-    /// layer, head; then all keys as dim, token and all values as token, dim.
+    /// Per `[layer, head]`: keys as `[dim, token]`, then values as `[token, dim]`.
     LayerHeadKeysTransposed,
 }
 
-/// One layout.
+/// Shape, element type and dimension order of a KV block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvLayout {
-    /// Layers.
+    /// Number of layers.
     pub layers: u32,
-    /// Heads of keys and of values in one layer, on this shard.
+    /// KV heads per layer on this tensor-parallel rank.
     pub kv_heads: u32,
-    /// Numbers in one head.
+    /// Elements per head.
     pub head_dim: u32,
-    /// Number format.
+    /// Element type.
     pub dtype: KvDtype,
-    /// Tokens in one block.
-    pub block_tokens: u32,
-    /// Order of the numbers.
+    /// Tokens per block.
+    pub block_size: u32,
+    /// Dimension order.
     pub order: KvOrder,
-    /// Which of `tp_size` shards of the heads this is, below it.
+    /// Tensor-parallel rank, less than `tp_size`.
     #[serde(default)]
     pub tp_rank: u32,
-    /// Shards that the heads of a layer are divided among, in order; at least 1.
-    #[serde(default = "one")]
+    /// Tensor-parallel size, at least 1. Each rank has a contiguous range of heads.
+    #[serde(default = "default_tp_size")]
     pub tp_size: u32,
 }
 
-fn one() -> u32 {
+fn default_tp_size() -> u32 {
     1
 }
 
 /// One difference between two layouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mismatch {
+pub struct LayoutMismatch {
     /// The field that differs.
     pub field: &'static str,
-    /// Its value here.
-    pub ours: String,
-    /// Its value there.
-    pub theirs: String,
+    /// Value in the local layout.
+    pub local: String,
+    /// Value in the remote layout.
+    pub remote: String,
 }
 
-impl fmt::Display for Mismatch {
+impl fmt::Display for LayoutMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} here, {} there", self.field, self.ours, self.theirs)
+        write!(f, "{} (local {}, remote {})", self.field, self.local, self.remote)
     }
 }
 
-/// Why blocks cannot move between two layouts, or why one is none.
+/// An invalid or incompatible KV layout.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LayoutError {
-    /// They differ; at least one difference.
-    #[error("KV layouts differ: {}", .0.iter().map(Mismatch::to_string).collect::<Vec<_>>().join("; "))]
-    Differs(Vec<Mismatch>),
-    /// A dimension of zero, or a block beyond 2^32 bytes.
-    #[error("KV layout {0} must be at least 1 and give a block below 4 GiB, and tp_rank is below tp_size")]
-    Impossible(&'static str),
-    /// Bytes that are not one block of their layout, or fewer tokens in it than were asked for.
-    #[error("a piece is not one block of its layout or has too few tokens")]
-    Piece,
+    /// The layouts differ in the listed fields.
+    #[error("KV layouts differ: {}", .0.iter().map(LayoutMismatch::to_string).collect::<Vec<_>>().join("; "))]
+    Incompatible(Vec<LayoutMismatch>),
+    /// A dimension is zero, a block is 4 GiB or larger, or `tp_rank` is out of range.
+    #[error("invalid {0} in KV layout: dimensions must be at least 1, blocks under 4 GiB, and tp_rank less than tp_size")]
+    InvalidDimension(&'static str),
+    /// A buffer is not exactly one block long, or the token range exceeds the block.
+    #[error("buffer length or token range does not match the KV layout")]
+    InvalidBlockView,
 }
 
 impl KvLayout {
-    /// The same layout, if its dimensions make sense.
+    /// Returns the layout if its dimensions are valid.
     pub fn validated(self) -> Result<Self, LayoutError> {
         let dimensions = [
             ("layers", self.layers),
             ("kv_heads", self.kv_heads),
             ("head_dim", self.head_dim),
-            ("block_tokens", self.block_tokens),
+            ("block_size", self.block_size),
         ];
         let mut bytes = 2 * self.dtype.bytes() as u64;
         for (name, size) in dimensions {
             bytes = bytes.saturating_mul(u64::from(size));
             if size == 0 || bytes > u64::from(u32::MAX) {
-                return Err(LayoutError::Impossible(name));
+                return Err(LayoutError::InvalidDimension(name));
             }
         }
         if self.tp_rank >= self.tp_size {
-            return Err(LayoutError::Impossible("tp_rank"));
+            return Err(LayoutError::InvalidDimension("tp_rank"));
         }
         Ok(self)
     }
@@ -143,15 +143,16 @@ impl KvLayout {
     /// Bytes of one block, all layers.
     #[must_use]
     pub fn block_bytes(&self) -> usize {
-        self.token_bytes() * self.block_tokens as usize
+        self.token_bytes() * self.block_size as usize
     }
 
-    /// Names the layout in a handshake: xxh3-64 over a version, the four dimensions as little-endian u32, and the number
-    /// format and order by name; the shard only where there are several.
+    /// Identifies the layout in handshakes: xxh3-64 over a version tag, the dimensions
+    /// (little-endian u32), the dtype and order names and, if sharded, the tensor-parallel rank and
+    /// size.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut bytes = b"kv-layout-1".to_vec();
-        for size in [self.layers, self.kv_heads, self.head_dim, self.block_tokens] {
+        for size in [self.layers, self.kv_heads, self.head_dim, self.block_size] {
             bytes.extend_from_slice(&size.to_le_bytes());
         }
         bytes.extend_from_slice(format!("{:?}/{:?}", self.dtype, self.order).as_bytes());
@@ -161,21 +162,21 @@ impl KvLayout {
         XxHash3_64::oneshot(&bytes)
     }
 
-    /// Whether blocks of `theirs` can be used here as they are; else every difference by name.
-    pub fn accepts(&self, theirs: &Self) -> Result<(), LayoutError> {
+    /// Checks that `remote` blocks are usable without conversion. The error lists every mismatch.
+    pub fn check_equal(&self, remote: &Self) -> Result<(), LayoutError> {
         let pairs = [
-            ("layers", self.layers.to_string(), theirs.layers.to_string()),
-            ("kv_heads", self.kv_heads.to_string(), theirs.kv_heads.to_string()),
-            ("head_dim", self.head_dim.to_string(), theirs.head_dim.to_string()),
-            ("dtype", format!("{:?}", self.dtype), format!("{:?}", theirs.dtype)),
-            ("block_tokens", self.block_tokens.to_string(), theirs.block_tokens.to_string()),
-            ("order", format!("{:?}", self.order), format!("{:?}", theirs.order)),
-            ("tp_rank", self.tp_rank.to_string(), theirs.tp_rank.to_string()),
-            ("tp_size", self.tp_size.to_string(), theirs.tp_size.to_string()),
+            ("layers", self.layers.to_string(), remote.layers.to_string()),
+            ("kv_heads", self.kv_heads.to_string(), remote.kv_heads.to_string()),
+            ("head_dim", self.head_dim.to_string(), remote.head_dim.to_string()),
+            ("dtype", format!("{:?}", self.dtype), format!("{:?}", remote.dtype)),
+            ("block_size", self.block_size.to_string(), remote.block_size.to_string()),
+            ("order", format!("{:?}", self.order), format!("{:?}", remote.order)),
+            ("tp_rank", self.tp_rank.to_string(), remote.tp_rank.to_string()),
+            ("tp_size", self.tp_size.to_string(), remote.tp_size.to_string()),
         ];
-        let differ = pairs.into_iter().filter(|(_, ours, theirs)| ours != theirs);
-        let differ: Vec<Mismatch> = differ.map(|(field, ours, theirs)| Mismatch { field, ours, theirs }).collect();
-        if differ.is_empty() { Ok(()) } else { Err(LayoutError::Differs(differ)) }
+        let mismatches = pairs.into_iter().filter(|(_, local, remote)| local != remote);
+        let mismatches: Vec<LayoutMismatch> = mismatches.map(|(field, local, remote)| LayoutMismatch { field, local, remote }).collect();
+        if mismatches.is_empty() { Ok(()) } else { Err(LayoutError::Incompatible(mismatches)) }
     }
 }
 
@@ -188,44 +189,44 @@ mod tests {
         kv_heads: 3,
         head_dim: 64,
         dtype: KvDtype::F16,
-        block_tokens: 16,
+        block_size: 16,
         order: KvOrder::LayerKvTokenHeadDim,
         tp_rank: 0,
         tp_size: 1,
     };
 
     #[test]
-    fn sizes_are_those_of_the_model_card() {
+    fn sizes_and_digest_match_golden_values() {
         assert_eq!((SMALL.token_bytes(), SMALL.block_bytes()), (23_040, 368_640));
-        assert_eq!(SMALL.digest(), 11_939_699_019_509_216_938, "a change makes old and new nodes refuse each other");
+        assert_eq!(SMALL.digest(), 11_939_699_019_509_216_938, "changing the digest breaks compatibility with older nodes");
     }
 
     #[test]
-    fn every_difference_is_named_and_changes_the_digest() {
+    fn every_mismatch_is_reported_and_changes_the_digest() {
         let others = [
             ("layers", KvLayout { layers: 31, ..SMALL }),
             ("kv_heads", KvLayout { kv_heads: 6, ..SMALL }),
             ("head_dim", KvLayout { head_dim: 128, ..SMALL }),
             ("dtype", KvLayout { dtype: KvDtype::Bf16, ..SMALL }),
-            ("block_tokens", KvLayout { block_tokens: 32, ..SMALL }),
+            ("block_size", KvLayout { block_size: 32, ..SMALL }),
             ("order", KvLayout { order: KvOrder::LayerKvHeadTokenDim, ..SMALL }),
             ("tp_size", KvLayout { tp_size: 2, ..SMALL }),
         ];
-        assert_eq!(SMALL.accepts(&SMALL), Ok(()));
+        assert_eq!(SMALL.check_equal(&SMALL), Ok(()));
         for (field, other) in others {
-            let error = SMALL.accepts(&other).expect_err(field);
+            let error = SMALL.check_equal(&other).expect_err(field);
             assert!(error.to_string().contains(field), "{error}");
             assert_ne!(SMALL.digest(), other.digest());
         }
-        let error = SMALL.accepts(&KvLayout { layers: 1, dtype: KvDtype::F32, ..SMALL }).expect_err("differs");
-        assert_eq!(error.to_string(), "KV layouts differ: layers 30 here, 1 there; dtype F16 here, F32 there");
+        let error = SMALL.check_equal(&KvLayout { layers: 1, dtype: KvDtype::F32, ..SMALL }).expect_err("differs");
+        assert_eq!(error.to_string(), "KV layouts differ: layers (local 30, remote 1); dtype (local F16, remote F32)");
     }
 
     #[test]
-    fn nonsense_is_refused() {
-        assert_eq!(KvLayout { kv_heads: 0, ..SMALL }.validated(), Err(LayoutError::Impossible("kv_heads")));
+    fn invalid_dimensions_are_rejected() {
+        assert_eq!(KvLayout { kv_heads: 0, ..SMALL }.validated(), Err(LayoutError::InvalidDimension("kv_heads")));
         assert!(KvLayout { layers: u32::MAX, ..SMALL }.validated().is_err());
-        assert_eq!(KvLayout { tp_rank: 1, ..SMALL }.validated(), Err(LayoutError::Impossible("tp_rank")));
+        assert_eq!(KvLayout { tp_rank: 1, ..SMALL }.validated(), Err(LayoutError::InvalidDimension("tp_rank")));
         assert_eq!(SMALL.validated(), Ok(SMALL));
         let json = serde_json::to_string(&SMALL).expect("encodes").replace(r#","tp_rank":0,"tp_size":1"#, "");
         assert_eq!(serde_json::from_str::<KvLayout>(&json).expect("an older node's layout"), SMALL);

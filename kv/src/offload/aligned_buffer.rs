@@ -1,49 +1,47 @@
-//! Bytes that begin at a page, as reads and writes past the page cache need them.
-//!
-//! Called by the disk and by whoever holds a block's bytes.
+//! Page-aligned byte buffers for direct I/O.
 
 use std::fmt;
 use std::ops::Deref;
 
-/// Alignment of addresses, lengths and offsets of a read past the page cache: enough for every disk in use.
-pub const PAGE: usize = 4_096;
+/// Alignment of addresses, lengths and offsets for `O_DIRECT`.
+pub const DIRECT_IO_ALIGN: usize = 4_096;
 
-/// Owned bytes; those made by [`PageBuffer::new`] begin at a multiple of [`PAGE`] and are as many as asked for.
-pub struct PageBuffer {
+/// An owned byte buffer, aligned to [`DIRECT_IO_ALIGN`] if created by [`AlignedBuffer::new`].
+pub struct AlignedBuffer {
     memory: Vec<u8>,
     start: usize,
     end: usize,
 }
 
-impl PageBuffer {
-    /// `len` zeros, beginning at a page.
+impl AlignedBuffer {
+    /// Allocates `len` aligned, zeroed bytes.
     #[must_use]
     pub fn new(len: usize) -> Self {
-        let memory = vec![0; len + PAGE];
-        let start = memory.as_ptr().align_offset(PAGE).min(PAGE);
+        let memory = vec![0; len + DIRECT_IO_ALIGN];
+        let start = memory.as_ptr().align_offset(DIRECT_IO_ALIGN).min(DIRECT_IO_ALIGN);
         Self { memory, start, end: start + len }
     }
 
-    /// The bytes, to be written.
+    /// Returns the contents for writing.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.memory[self.start..self.end]
     }
 
-    /// Keeps the bytes from `from` to `to` alone, both within the present ones.
+    /// Restricts the buffer to `from..to` of its current contents, without copying.
     pub fn narrow(&mut self, from: usize, to: usize) {
         let end = self.start + to;
         (self.start, self.end) = ((self.start + from).min(self.end), end.min(self.end));
     }
 }
 
-impl From<Vec<u8>> for PageBuffer {
+impl From<Vec<u8>> for AlignedBuffer {
     fn from(memory: Vec<u8>) -> Self {
         let end = memory.len();
         Self { memory, start: 0, end }
     }
 }
 
-impl Deref for PageBuffer {
+impl Deref for AlignedBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -51,15 +49,15 @@ impl Deref for PageBuffer {
     }
 }
 
-impl PartialEq for PageBuffer {
+impl PartialEq for AlignedBuffer {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
     }
 }
 
-impl Eq for PageBuffer {}
+impl Eq for AlignedBuffer {}
 
-impl fmt::Debug for PageBuffer {
+impl fmt::Debug for AlignedBuffer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.len())
     }

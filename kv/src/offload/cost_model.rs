@@ -1,110 +1,103 @@
-//! Whether blocks of a lower tier come sooner than the engine would compute them: rates learned from what happened.
+//! Cost model that chooses between fetching offloaded blocks and recomputing them.
 //!
-//! Called by the tiers at each admission and after each read and step. Never: looks at a clock; times are arguments.
+//! Prefill, host copy and disk read times are tracked as EWMAs. The caller supplies the clock.
 
 use std::time::Duration;
 
 use crate::tier::Tier;
 
-/// A rate that follows what is measured: the newer the heavier.
+/// EWMA of a unit cost. The first sample replaces the prior.
 #[derive(Debug, Clone, Copy)]
-struct Rate {
+struct CostEwma {
     /// Milliseconds for one unit.
     ms: f64,
     measured: bool,
 }
 
-impl Rate {
-    const fn guess(ms: f64) -> Self {
+impl CostEwma {
+    const fn with_prior(ms: f64) -> Self {
         Self { ms, measured: false }
     }
 
-    fn learn(&mut self, ms: f64) {
+    fn observe(&mut self, ms: f64) {
         if !ms.is_finite() || ms < 0.0 {
             return;
         }
-        let share = if self.measured { 0.2 } else { 1.0 };
-        self.ms += share * (ms - self.ms);
+        let alpha = if self.measured { 0.2 } else { 1.0 };
+        self.ms += alpha * (ms - self.ms);
         self.measured = true;
     }
 }
 
-/// Blocks of a chain to fetch, in order, and what else is on its way.
+/// Candidate blocks for a fetch, and the current disk backlog.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Need<'a> {
-    /// Where each block lies.
+pub(super) struct FetchQuery<'a> {
+    /// Tier of each block, in chain order.
     pub(super) chain: &'a [Tier],
-    /// Bytes of one block.
     pub(super) block_bytes: usize,
-    /// Tokens of one block.
-    pub(super) block_tokens: usize,
-    /// Blocks that were asked for before and are still to be read from disk.
-    pub(super) queued: usize,
-    /// How long the oldest read under way has taken so far.
-    pub(super) stuck: Duration,
-    /// The present, on the caller's clock.
+    pub(super) block_size: usize,
+    pub(super) queued_reads: usize,
+    /// Age of the oldest in-flight read.
+    pub(super) oldest_read_age: Duration,
     pub(super) now: Duration,
 }
 
-/// Leading blocks that are worth fetching.
+/// A decision to fetch a prefix instead of recomputing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Worth {
-    /// How many, at least 1.
+pub struct FetchPlan {
+    /// Prefix length in blocks, at least 1.
     pub blocks: usize,
-    /// Until when to wait for them, on the caller's clock.
+    /// When to fall back to recomputing, on the caller's clock.
     pub deadline: Duration,
 }
 
-/// Rates of one engine and its tiers.
 #[derive(Debug, Clone)]
-pub(super) struct Forecast {
+pub(super) struct FetchCostModel {
     /// Milliseconds to compute one prompt token.
-    compute: Rate,
+    compute: CostEwma,
     /// Milliseconds to copy one MiB from the host's memory.
-    host: Rate,
-    /// Milliseconds to read one MiB from disk, with others read beside it.
-    disk: Rate,
-    /// When the disk was last measured, or tried for the sake of measuring.
-    disk_tried: Duration,
+    host: CostEwma,
+    /// Milliseconds to read one MiB from disk, amortized over concurrent reads.
+    disk: CostEwma,
+    /// Time of the last disk measurement or probe.
+    last_disk_probe: Duration,
 }
 
-impl Default for Forecast {
-    /// Guesses until there is something measured: 4 GB/s, 250 MB/s, 4,000 tokens/s.
+impl Default for FetchCostModel {
+    /// Priors: host 4 GB/s, disk 250 MB/s, prefill 4,000 tokens/s.
     fn default() -> Self {
-        Self { compute: Rate::guess(0.25), host: Rate::guess(0.25), disk: Rate::guess(4.0), disk_tried: Duration::ZERO }
+        Self { compute: CostEwma::with_prior(0.25), host: CostEwma::with_prior(0.25), disk: CostEwma::with_prior(4.0), last_disk_probe: Duration::ZERO }
     }
 }
 
-/// The first answer of a disk, whatever the amount.
+/// Fixed disk latency per fetch.
 const DISK_LATENCY_MS: f64 = 0.5;
-/// A disk that was too slow is tried again after this long.
-const RETRY_DISK: Duration = Duration::from_secs(30);
-/// Shortest and longest wait for blocks.
-const WAIT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+/// How often a disk estimated to be too slow is measured again.
+const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 
-impl Forecast {
-    /// A step computed `tokens` prompt tokens in `took`.
-    pub(super) fn computed(&mut self, tokens: usize, took: Duration) {
-        // Few tokens ride along with the decodes and say little.
+impl FetchCostModel {
+    pub(super) fn record_prefill(&mut self, tokens: usize, elapsed: Duration) {
+        // With few prompt tokens, the step time is dominated by decodes.
         if tokens >= 8 {
-            self.compute.learn(took.as_secs_f64() * 1e3 / tokens as f64);
+            self.compute.observe(elapsed.as_secs_f64() * 1e3 / tokens as f64);
         }
     }
 
-    /// `bytes` came from a tier: `took` divided by the number of reads that shared it.
-    pub(super) fn read(&mut self, tier: Tier, bytes: usize, took: Duration, now: Duration) {
-        let ms = took.as_secs_f64() * 1e3 / mib(bytes).max(1e-6);
+    /// Records a read. `elapsed` must already be divided by the number of concurrent reads.
+    pub(super) fn record_read(&mut self, tier: Tier, bytes: usize, elapsed: Duration, now: Duration) {
+        let ms = elapsed.as_secs_f64() * 1e3 / mib(bytes).max(1e-6);
         match tier {
             Tier::Device => {}
-            Tier::Host => self.host.learn(ms),
+            Tier::Host => self.host.observe(ms),
             Tier::Disk => {
-                self.disk.learn(ms);
-                self.disk_tried = now;
+                self.disk.observe(ms);
+                self.last_disk_probe = now;
             }
         }
     }
 
-    /// Bytes a second from a tier, as measured; 0 when it was not.
+    /// Returns a tier's read throughput, or 0 until measured.
     #[must_use]
     pub(super) fn bytes_per_second(&self, tier: Tier) -> f64 {
         let rate = match tier {
@@ -115,7 +108,7 @@ impl Forecast {
         if rate.measured { f64::from(1 << 20) * 1e3 / rate.ms.max(1e-9) } else { 0.0 }
     }
 
-    /// Milliseconds that one block takes from a tier, measured or guessed.
+    /// Estimates the time to fetch one block from `tier`.
     #[must_use]
     pub(super) fn block_ms(&self, tier: Tier, block_bytes: usize) -> f64 {
         match tier {
@@ -125,27 +118,26 @@ impl Forecast {
         }
     }
 
-    /// Milliseconds before the first block that is asked for now comes from disk: `queued` others are read before, and the
-    /// oldest read has taken `stuck` so far.
+    /// Estimates the queueing delay of a new disk read.
     #[must_use]
-    pub(super) fn disk_wait_ms(&self, block_bytes: usize, queued: usize, stuck: Duration) -> f64 {
-        DISK_LATENCY_MS + stuck.as_secs_f64() * 1e3 + queued as f64 * self.block_ms(Tier::Disk, block_bytes)
+    pub(super) fn disk_wait_ms(&self, block_bytes: usize, queued_reads: usize, oldest_read_age: Duration) -> f64 {
+        DISK_LATENCY_MS + oldest_read_age.as_secs_f64() * 1e3 + queued_reads as f64 * self.block_ms(Tier::Disk, block_bytes)
     }
 
-    /// Milliseconds to compute one prompt token, as measured; 0 when it was not.
+    /// Returns the prefill time per token, or 0 until measured.
     #[must_use]
     pub(super) fn compute_ms(&self) -> f64 {
         if self.compute.measured { self.compute.ms } else { 0.0 }
     }
 
-    /// How many of the leading blocks to fetch: as many as save most time; `None` when computing is sooner.
-    pub(super) fn worth(&mut self, need: Need<'_>) -> Option<Worth> {
-        let compute = self.compute.ms * need.block_tokens as f64;
-        let latency = self.disk_wait_ms(need.block_bytes, need.queued, need.stuck);
+    /// Picks the prefix length that saves the most time. Returns `None` if recomputing is faster.
+    pub(super) fn plan_fetch(&mut self, query: FetchQuery<'_>) -> Option<FetchPlan> {
+        let compute = self.compute.ms * query.block_size as f64;
+        let latency = self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
         let (mut cost, mut saved, mut best) = (0.0, 0.0, (0.0, 0));
         let mut disk_used = false;
-        for (index, tier) in need.chain.iter().enumerate() {
-            cost += self.block_ms(*tier, need.block_bytes);
+        for (index, tier) in query.chain.iter().enumerate() {
+            cost += self.block_ms(*tier, query.block_bytes);
             if *tier == Tier::Disk && !disk_used {
                 (cost, disk_used) = (cost + latency, true);
             }
@@ -155,16 +147,16 @@ impl Forecast {
             }
         }
         let mut blocks = best.1;
-        // A rate is only ever corrected by trying.
-        if blocks < need.chain.len() && need.stuck.is_zero() && need.now.saturating_sub(self.disk_tried) > RETRY_DISK {
-            self.disk_tried = need.now;
-            blocks = need.chain.len();
+        // Probe periodically, or a pessimistic estimate would never be corrected.
+        if blocks < query.chain.len() && query.oldest_read_age.is_zero() && query.now.saturating_sub(self.last_disk_probe) > DISK_PROBE_INTERVAL {
+            self.last_disk_probe = query.now;
+            blocks = query.chain.len();
         }
         if blocks == 0 {
             return None;
         }
-        let wait = Duration::try_from_secs_f64(compute * blocks as f64 / 1e3).unwrap_or(WAIT.1).clamp(WAIT.0, WAIT.1);
-        Some(Worth { blocks, deadline: need.now + wait })
+        let timeout = Duration::try_from_secs_f64(compute * blocks as f64 / 1e3).unwrap_or(FETCH_TIMEOUT_RANGE.1).clamp(FETCH_TIMEOUT_RANGE.0, FETCH_TIMEOUT_RANGE.1);
+        Some(FetchPlan { blocks, deadline: query.now + timeout })
     }
 }
 
@@ -176,50 +168,50 @@ fn mib(bytes: usize) -> f64 {
 mod tests {
     use super::*;
 
-    fn need(chain: &[Tier]) -> Need<'_> {
-        let (stuck, now) = (Duration::ZERO, Duration::from_secs(1));
-        Need { chain, block_bytes: 1 << 20, block_tokens: 16, queued: 0, stuck, now }
+    fn query(chain: &[Tier]) -> FetchQuery<'_> {
+        let (oldest_read_age, now) = (Duration::ZERO, Duration::from_secs(1));
+        FetchQuery { chain, block_bytes: 1 << 20, block_size: 16, queued_reads: 0, oldest_read_age, now }
     }
 
-    fn learned(compute_ms: u64, disk_ms: u64) -> Forecast {
-        let mut forecast = Forecast::default();
+    fn trained_model(compute_ms: u64, disk_ms: u64) -> FetchCostModel {
+        let mut model = FetchCostModel::default();
         let now = Duration::from_secs(1);
-        forecast.computed(16, Duration::from_millis(16 * compute_ms));
-        forecast.read(Tier::Host, 1 << 20, Duration::from_millis(1), now);
-        forecast.read(Tier::Disk, 1 << 20, Duration::from_millis(disk_ms), now);
-        forecast
+        model.record_prefill(16, Duration::from_millis(16 * compute_ms));
+        model.record_read(Tier::Host, 1 << 20, Duration::from_millis(1), now);
+        model.record_read(Tier::Disk, 1 << 20, Duration::from_millis(disk_ms), now);
+        model
     }
 
     #[test]
-    fn what_saves_most_is_fetched() {
+    fn plan_maximizes_time_saved() {
         let chain = [Tier::Host, Tier::Disk, Tier::Disk];
-        assert_eq!(learned(1, 4).worth(need(&chain)).map(|worth| worth.blocks), Some(3));
-        assert_eq!(learned(1, 40).worth(need(&chain)).map(|worth| worth.blocks), Some(1), "the disk is too slow");
-        assert_eq!(learned(1, 40).worth(need(&chain[1..])), None);
-        assert_eq!(learned(1, 4).worth(need(&[])), None);
+        assert_eq!(trained_model(1, 4).plan_fetch(query(&chain)).map(|plan| plan.blocks), Some(3));
+        assert_eq!(trained_model(1, 40).plan_fetch(query(&chain)).map(|plan| plan.blocks), Some(1), "the disk is too slow");
+        assert_eq!(trained_model(1, 40).plan_fetch(query(&chain[1..])), None);
+        assert_eq!(trained_model(1, 4).plan_fetch(query(&[])), None);
     }
 
     #[test]
-    fn what_waits_before_it_counts() {
+    fn disk_backlog_adds_to_fetch_cost() {
         let chain = [Tier::Disk; 2];
-        let mut forecast = learned(1, 4);
-        assert!(forecast.worth(need(&chain)).is_some());
-        assert_eq!(forecast.worth(Need { queued: 10, ..need(&chain) }), None);
-        assert_eq!(forecast.worth(Need { stuck: Duration::from_secs(60), ..need(&chain) }), None);
+        let mut model = trained_model(1, 4);
+        assert!(model.plan_fetch(query(&chain)).is_some());
+        assert_eq!(model.plan_fetch(FetchQuery { queued_reads: 10, ..query(&chain) }), None);
+        assert_eq!(model.plan_fetch(FetchQuery { oldest_read_age: Duration::from_secs(60), ..query(&chain) }), None);
     }
 
     #[test]
-    fn a_slow_disk_is_tried_again_after_a_while() {
-        let mut forecast = learned(1, 400);
-        let later = Need { now: Duration::from_secs(60), ..need(&[Tier::Disk]) };
-        assert!(forecast.worth(later).is_some());
-        assert_eq!(forecast.worth(later), None, "once");
+    fn slow_disk_is_probed_periodically() {
+        let mut model = trained_model(1, 400);
+        let later = FetchQuery { now: Duration::from_secs(60), ..query(&[Tier::Disk]) };
+        assert!(model.plan_fetch(later).is_some());
+        assert_eq!(model.plan_fetch(later), None, "only one probe per interval");
     }
 
     #[test]
-    fn a_wait_is_as_long_as_computing_would_take() {
-        let worth = learned(10, 1).worth(need(&[Tier::Disk; 4])).expect("worth it");
-        assert_eq!(worth.deadline, Duration::from_millis(1_000 + 640));
-        assert_eq!(learned(1, 1).worth(need(&[Tier::Disk])).expect("worth it").deadline, Duration::from_millis(1_100));
+    fn timeout_equals_clamped_recompute_time() {
+        let plan = trained_model(10, 1).plan_fetch(query(&[Tier::Disk; 4])).expect("fetch is planned");
+        assert_eq!(plan.deadline, Duration::from_millis(1_000 + 640));
+        assert_eq!(trained_model(1, 1).plan_fetch(query(&[Tier::Disk])).expect("fetch is planned").deadline, Duration::from_millis(1_100));
     }
 }

@@ -1,10 +1,8 @@
-//! The files of the disk tier. One folder holds `blocks` (places of equal size), `index` (lines that are only ever
-//! appended) and `lock`.
+//! File I/O for the disk tier.
 //!
-//! Called by the tiers' threads; calls the file system. Never: decides what lies where, trusts what it reads (the record's
-//! checksums decide). Bounds: as many places as were paid for; an index of twice the lines that are needed.
-//! A crash at any moment loses lines or blocks at the end and nothing else: a place whose bytes are of another block
-//! than its line says fails its checksum.
+//! The directory contains `blocks` (fixed-size slots), `index` (an append-only log, compacted at
+//! about twice its live size) and `lock`. A crash loses only the latest writes: a slot that
+//! disagrees with its index record fails checksum verification.
 
 use std::fmt;
 use std::fs;
@@ -23,243 +21,239 @@ use std::sync::PoisonError;
 use starling_ids::BlockHash;
 use thiserror::Error;
 
-use super::TierShape;
-use super::aligned_buffer::PAGE;
-use super::aligned_buffer::PageBuffer;
-use super::disk_format::LINE;
-use super::disk_format::Line;
-use super::disk_format::first_line;
-use super::disk_format::place_bytes;
-use super::disk_format::replay;
-use super::disk_format::settle;
-use super::tier_slots::Stored;
+use super::OffloadBlockSpec;
+use super::aligned_buffer::DIRECT_IO_ALIGN;
+use super::aligned_buffer::AlignedBuffer;
+use super::disk_format::RECORD_BYTES;
+use super::disk_format::IndexRecord;
+use super::disk_format::index_header;
+use super::disk_format::slot_bytes;
+use super::disk_format::parse_index;
+use super::disk_format::replay_records;
+use super::tier_slots::SlotEntry;
 
-/// Lines beyond twice the needed ones before the index is written anew.
-const SLACK_LINES: usize = 4_096;
+/// Records allowed beyond twice the live count before the index is compacted.
+const COMPACTION_SLACK_RECORDS: usize = 4_096;
 
-/// Why a folder cannot be a disk tier.
+/// Failure to open a disk tier.
 #[derive(Debug, Error)]
 pub enum DiskError {
-    /// The system refused something.
+    /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file or folder.
+        /// The affected file or directory.
         path: PathBuf,
-        /// What it said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another worker has it.
+    /// Another worker has locked the directory.
     #[error("{0} is in use by another worker")]
     InUse(PathBuf),
-    /// Not one block fits.
-    #[error("{bytes} bytes on disk hold no block: one takes {place_bytes}")]
+    /// The capacity is smaller than one slot.
+    #[error("disk tier capacity of {bytes} bytes is less than one block ({slot_bytes} bytes)")]
     TooSmall {
-        /// Bytes paid for.
+        /// Configured capacity.
         bytes: u64,
-        /// Bytes of a place.
-        place_bytes: usize,
+        /// Size of one slot.
+        slot_bytes: usize,
     },
 }
 
-/// Where the bytes of blocks lie. Addresses, lengths and offsets are multiples of [`PAGE`].
+/// Backing storage for blocks. Addresses, lengths and offsets are multiples of [`DIRECT_IO_ALIGN`].
 pub trait BlockFile: Send + Sync + fmt::Debug {
-    /// Fills the buffer from `at` on; an error when the file is shorter.
-    fn load_at(&self, buffer: &mut [u8], at: u64) -> io::Result<()>;
-    /// Writes all bytes from `at` on.
-    fn store_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
+    /// Fills `buffer` from `offset`, failing on a short read.
+    fn load_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Writes all of `bytes` at `offset`.
+    fn store_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 }
 
 impl BlockFile for File {
-    fn load_at(&self, buffer: &mut [u8], at: u64) -> io::Result<()> {
-        self.read_exact_at(buffer, at)
+    fn load_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
     }
 
-    fn store_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write_all_at(bytes, at)
+    fn store_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
     }
 }
 
-/// The open folder of one worker.
+/// The open files of one worker's disk tier.
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(super) struct DiskTier {
     pub(super) blocks: Arc<dyn BlockFile>,
-    place_bytes: u64,
-    index: Mutex<Index>,
-    /// Held for as long as the folder is open.
+    slot_bytes: u64,
+    index: Mutex<IndexLog>,
+    /// Exclusive lock on the directory.
     lock: File,
 }
 
 #[derive(Debug)]
-struct Index {
-    folder: PathBuf,
-    /// `None` once a line could not be written: what follows would have a hole before it.
+struct IndexLog {
+    dir: PathBuf,
+    /// `None` after a failed append, because later records would follow a gap.
     file: Option<File>,
-    lines: usize,
+    records: usize,
 }
 
-/// What a folder held when it was opened.
+/// Index contents recovered at startup.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    /// The longest unused first.
-    pub(super) kept: Vec<(BlockHash, Stored)>,
-    /// Lines of the index that were passed over.
-    pub(super) broken: usize,
+pub(super) struct RecoveredIndex {
+    /// Oldest first.
+    pub(super) entries: Vec<(BlockHash, SlotEntry)>,
+    pub(super) corrupt_records: usize,
 }
 
-impl Disk {
-    /// Opens a folder, which is made when it is not there, for `bytes` bytes of blocks; the number of places and what was
-    /// kept in them. `file` stands in for the file of blocks in tests.
+impl DiskTier {
+    /// Opens or creates a tier of `bytes` capacity. Also returns the slot count and recovered
+    /// index. `file` replaces the block file in tests.
     pub(super) fn open(
-        folder: &Path,
+        dir: &Path,
         bytes: u64,
-        shape: &TierShape,
+        spec: &OffloadBlockSpec,
         file: Option<Arc<dyn BlockFile>>,
-    ) -> Result<(Self, u32, Found), DiskError> {
-        let failed = |path: &Path| {
+    ) -> Result<(Self, u32, RecoveredIndex), DiskError> {
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| DiskError::Io { path, source }
         };
-        let place = place_bytes(shape);
-        let places = u32::try_from(bytes / place as u64).unwrap_or(u32::MAX);
-        if places == 0 {
-            return Err(DiskError::TooSmall { bytes, place_bytes: place });
+        let slot_size = slot_bytes(spec);
+        let num_slots = u32::try_from(bytes / slot_size as u64).unwrap_or(u32::MAX);
+        if num_slots == 0 {
+            return Err(DiskError::TooSmall { bytes, slot_bytes: slot_size });
         }
-        fs::create_dir_all(folder).map_err(failed(folder))?;
-        let lock = lock(folder)?;
-        let path = folder.join("index");
-        let found = found(&path, shape, places).map_err(failed(&path))?;
+        fs::create_dir_all(dir).map_err(io_error(dir))?;
+        let lock = lock_dir(dir)?;
+        let path = dir.join("index");
+        let recovered = recover_index(&path, spec, num_slots).map_err(io_error(&path))?;
         let file = match file {
             Some(file) => file,
-            None => open_blocks(&folder.join("blocks"), u64::from(places) * place as u64)?,
+            None => open_blocks(&dir.join("blocks"), u64::from(num_slots) * slot_size as u64)?,
         };
-        let mut index = Index { folder: folder.to_owned(), file: None, lines: 0 };
-        index.write_anew(shape, &found.kept).map_err(failed(&path))?;
+        let mut index = IndexLog { dir: dir.to_owned(), file: None, records: 0 };
+        index.rewrite(spec, &recovered.entries).map_err(io_error(&path))?;
         let index = Mutex::new(index);
-        Ok((Self { blocks: file, place_bytes: place as u64, index, lock }, places, found))
+        Ok((Self { blocks: file, slot_bytes: slot_size as u64, index, lock }, num_slots, recovered))
     }
 
-    /// Reads a place.
-    pub(super) fn read(&self, place: u32) -> io::Result<PageBuffer> {
-        let mut buffer = PageBuffer::new(self.place_bytes as usize);
-        self.blocks.load_at(buffer.as_mut_slice(), u64::from(place) * self.place_bytes)?;
+    pub(super) fn read(&self, slot: u32) -> io::Result<AlignedBuffer> {
+        let mut buffer = AlignedBuffer::new(self.slot_bytes as usize);
+        self.blocks.load_at(buffer.as_mut_slice(), u64::from(slot) * self.slot_bytes)?;
         Ok(buffer)
     }
 
-    /// Writes a place.
-    pub(super) fn write(&self, place: u32, buffer: &PageBuffer) -> io::Result<()> {
-        self.blocks.store_at(buffer, u64::from(place) * self.place_bytes)
+    pub(super) fn write(&self, slot: u32, buffer: &AlignedBuffer) -> io::Result<()> {
+        self.blocks.store_at(buffer, u64::from(slot) * self.slot_bytes)
     }
 
-    /// Bytes of a place.
-    pub(super) fn place_bytes(&self) -> usize {
-        self.place_bytes as usize
+    pub(super) fn slot_bytes(&self) -> usize {
+        self.slot_bytes as usize
     }
 
-    /// Appends changes to the index; `live` tells what is there by now, should it be time to write the index anew.
+    /// Appends `records` to the index, or rewrites it from `live` if compaction is due.
     pub(super) fn append(
         &self,
-        shape: &TierShape,
-        lines: &[Line],
-        live: impl FnOnce() -> Vec<(BlockHash, Stored)>,
+        spec: &OffloadBlockSpec,
+        records: &[IndexRecord],
+        live: impl FnOnce() -> Vec<(BlockHash, SlotEntry)>,
         live_count: usize,
     ) -> io::Result<()> {
         let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
-        if index.lines + lines.len() > 2 * live_count + SLACK_LINES {
-            // What is asked for here is part of what is there by now, or is gone again.
-            return index.write_anew(shape, &live());
+        if index.records + records.len() > 2 * live_count + COMPACTION_SLACK_RECORDS {
+            // The live snapshot already reflects `records`.
+            return index.rewrite(spec, &live());
         }
-        index.append(lines)
+        index.append(records)
     }
 
-    /// Gives the folder free for its next owner: no thread reads or writes in it any more.
-    pub(super) fn release(&self) {
+    /// Unlocks the directory. All I/O threads must have finished.
+    pub(super) fn unlock(&self) {
         if let Err(error) = self.lock.unlock() {
-            tracing::debug!(%error, "the folder of the disk tier stays locked until its file is closed");
+            tracing::debug!(%error, "failed to unlock disk tier directory; it stays locked until the lock file is closed");
         }
     }
 
-    /// Makes the index last.
+    /// Flushes the index to stable storage.
     pub(super) fn sync(&self) -> io::Result<()> {
         let index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
         index.file.as_ref().map_or(Ok(()), File::sync_data)
     }
 }
 
-impl Index {
-    fn append(&mut self, lines: &[Line]) -> io::Result<()> {
+impl IndexLog {
+    fn append(&mut self, records: &[IndexRecord]) -> io::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
-        let bytes: Vec<u8> = lines.iter().flat_map(|line| line.to_bytes()).collect();
+        let bytes: Vec<u8> = records.iter().flat_map(|record| record.to_bytes()).collect();
         if let Err(error) = file.write_all(&bytes) {
             self.file = None;
             return Err(error);
         }
-        self.lines += lines.len();
+        self.records += records.len();
         Ok(())
     }
 
-    /// Writes what is there into a new file and puts that in the place of the old one.
-    fn write_anew(&mut self, shape: &TierShape, kept: &[(BlockHash, Stored)]) -> io::Result<()> {
-        let (new, path) = (self.folder.join("index.new"), self.folder.join("index"));
-        let mut bytes = Vec::with_capacity((kept.len() + 1) * LINE);
-        bytes.extend(first_line(shape));
-        kept.iter().for_each(|(hash, stored)| bytes.extend(Line::Put(*hash, *stored).to_bytes()));
+    /// Atomically replaces the log with a snapshot of `entries`.
+    fn rewrite(&mut self, spec: &OffloadBlockSpec, entries: &[(BlockHash, SlotEntry)]) -> io::Result<()> {
+        let (new, path) = (self.dir.join("index.new"), self.dir.join("index"));
+        let mut bytes = Vec::with_capacity((entries.len() + 1) * RECORD_BYTES);
+        bytes.extend(index_header(spec));
+        entries.iter().for_each(|(hash, stored)| bytes.extend(IndexRecord::Put(*hash, *stored).to_bytes()));
         fs::write(&new, &bytes)?;
         let file = OpenOptions::new().append(true).open(&new)?;
         file.sync_data()?;
         fs::rename(&new, &path)?;
-        (self.file, self.lines) = (Some(file), kept.len());
+        (self.file, self.records) = (Some(file), entries.len());
         Ok(())
     }
 }
 
-fn lock(folder: &Path) -> Result<File, DiskError> {
-    let path = folder.join("lock");
+fn lock_dir(dir: &Path) -> Result<File, DiskError> {
+    let path = dir.join("lock");
     let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
     let file = file.map_err(|source| DiskError::Io { path: path.clone(), source })?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(fs::TryLockError::WouldBlock) => Err(DiskError::InUse(folder.to_owned())),
+        Err(fs::TryLockError::WouldBlock) => Err(DiskError::InUse(dir.to_owned())),
         Err(fs::TryLockError::Error(source)) => Err(DiskError::Io { path, source }),
     }
 }
 
-fn found(path: &Path, shape: &TierShape, places: u32) -> io::Result<Found> {
+fn recover_index(path: &Path, spec: &OffloadBlockSpec, num_slots: u32) -> io::Result<RecoveredIndex> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(RecoveredIndex::default()),
         Err(error) => return Err(error),
     };
-    let Some(replay) = replay(&bytes, shape) else {
-        tracing::warn!(path = %path.display(), "the disk tier held blocks of another model or layout; they are given up");
-        return Ok(Found::default());
+    let Some(replay) = parse_index(&bytes, spec) else {
+        tracing::warn!(path = %path.display(), "discarding disk tier blocks from a different model or KV layout");
+        return Ok(RecoveredIndex::default());
     };
-    let mut kept = settle(&replay.lines);
-    kept.retain(|(_, stored)| stored.place < places);
-    Ok(Found { kept, broken: replay.broken })
+    let mut entries = replay_records(&replay.records);
+    entries.retain(|(_, stored)| stored.slot < num_slots);
+    Ok(RecoveredIndex { entries, corrupt_records: replay.corrupt_records })
 }
 
-/// Opens the file of blocks past the page cache where the file system can do that, and cuts it to `bytes_max`.
-fn open_blocks(path: &Path, bytes_max: u64) -> Result<Arc<dyn BlockFile>, DiskError> {
-    let failed = |source| DiskError::Io { path: path.to_owned(), source };
-    let plain = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(failed)?;
-    if plain.metadata().map_err(failed)?.len() > bytes_max {
-        plain.set_len(bytes_max).map_err(failed)?;
+/// Opens the block file, with direct I/O if supported, and truncates it to `max_bytes`.
+fn open_blocks(path: &Path, max_bytes: u64) -> Result<Arc<dyn BlockFile>, DiskError> {
+    let io_error = |source| DiskError::Io { path: path.to_owned(), source };
+    let buffered = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(io_error)?;
+    if buffered.metadata().map_err(io_error)?.len() > max_bytes {
+        buffered.set_len(max_bytes).map_err(io_error)?;
     }
-    match direct(path) {
+    match open_direct(path) {
         Ok(file) => Ok(Arc::new(file)),
         Err(error) => {
-            tracing::info!(path = %path.display(), %error, "no direct reads and writes here; they go through the page cache");
-            Ok(Arc::new(plain))
+            tracing::info!(path = %path.display(), %error, "direct I/O is unavailable; falling back to buffered I/O");
+            Ok(Arc::new(buffered))
         }
     }
 }
 
-/// The file without the page cache, if a read gets through.
-fn direct(path: &Path) -> io::Result<File> {
+/// Opens the file with `O_DIRECT` and verifies support with a test read.
+fn open_direct(path: &Path) -> io::Result<File> {
     let flag = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).unwrap_or(0);
     let file = OpenOptions::new().read(true).write(true).custom_flags(flag).open(path)?;
-    let mut page = PageBuffer::new(PAGE);
-    // Nothing at all is read from an empty file, which is no fault.
+    let mut page = AlignedBuffer::new(DIRECT_IO_ALIGN);
+    // A zero-length read from an empty file counts as success.
     file.read_at(page.as_mut_slice(), 0)?;
     Ok(file)
 }

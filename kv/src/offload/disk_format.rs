@@ -1,7 +1,7 @@
-//! The bytes of the disk tier: one block in its place, one line of the index, and what an index says when it is read again.
+//! On-disk format of block slots and index records.
 //!
-//! Called by the disk. Every record carries a checksum; one that does not fit it is passed over. All numbers are
-//! little-endian. Never: believes a length before the checksum.
+//! Integers are little-endian. Each record starts with an xxh3-64 checksum, which is verified
+//! before any field is trusted.
 
 use std::collections::HashMap;
 
@@ -9,140 +9,135 @@ use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use twox_hash::XxHash3_64;
 
-use super::TierBlock;
-use super::TierShape;
-use super::aligned_buffer::PAGE;
-use super::aligned_buffer::PageBuffer;
-use super::tier_slots::Place;
-use super::tier_slots::Stored;
-use crate::hash::HashKeyed;
+use super::OffloadedBlock;
+use super::OffloadBlockSpec;
+use super::aligned_buffer::DIRECT_IO_ALIGN;
+use super::aligned_buffer::AlignedBuffer;
+use super::tier_slots::SlotId;
+use super::tier_slots::SlotEntry;
+use crate::hash::BuildFoldHasher;
 
-/// Bytes of one line of the index, its first one included.
-pub(super) const LINE: usize = 64;
-/// Bytes before the tokens of a block in its place.
-const HEAD: usize = 64;
-const MAGIC: [u8; 8] = *b"starkv-1";
+/// Size of an index record and of the index header.
+pub(super) const RECORD_BYTES: usize = 64;
+const BLOCK_HEADER_BYTES: usize = 64;
+const INDEX_MAGIC: [u8; 8] = *b"starkv-1";
 const BLOCK_MAGIC: [u8; 4] = *b"skvb";
 
-/// Bytes of a place: head, tokens and bytes of a block, in whole pages.
-pub(super) fn place_bytes(shape: &TierShape) -> usize {
-    (HEAD + 4 * shape.block_tokens + shape.block_bytes).next_multiple_of(PAGE)
+/// Returns the size of a slot: header, tokens and KV data, padded for direct I/O.
+pub(super) fn slot_bytes(spec: &OffloadBlockSpec) -> usize {
+    (BLOCK_HEADER_BYTES + 4 * spec.block_size + spec.block_bytes).next_multiple_of(DIRECT_IO_ALIGN)
 }
 
-fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
-    bytes[at..at + value.len()].copy_from_slice(value);
+fn write_bytes(bytes: &mut [u8], offset: usize, value: &[u8]) {
+    bytes[offset..offset + value.len()].copy_from_slice(value);
 }
 
-fn take<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+fn read_array<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
     let mut value = [0; N];
-    if let Some(found) = bytes.get(at..at + N) {
+    if let Some(found) = bytes.get(offset..offset + N) {
         value.copy_from_slice(found);
     }
     value
 }
 
-fn seal(bytes: &mut [u8]) -> u64 {
-    let sum = XxHash3_64::oneshot(&bytes[8..]);
-    put(bytes, 0, &sum.to_le_bytes());
-    sum
+fn write_checksum(bytes: &mut [u8]) -> u64 {
+    let checksum = XxHash3_64::oneshot(&bytes[8..]);
+    write_bytes(bytes, 0, &checksum.to_le_bytes());
+    checksum
 }
 
-/// Writes a block into a place's buffer; its checksum, or `None` when it is not of this shape.
-pub(super) fn write_block(block: &TierBlock, shape: &TierShape, buffer: &mut PageBuffer) -> Option<u64> {
-    let fits = block.bytes.len() == shape.block_bytes && block.tokens.len() == shape.block_tokens;
+/// Serializes a block into `buffer`. Returns its checksum, or `None` if it does not match `spec`.
+pub(super) fn encode_block(block: &OffloadedBlock, spec: &OffloadBlockSpec, buffer: &mut AlignedBuffer) -> Option<u64> {
+    let fits = block.bytes.len() == spec.block_bytes && block.tokens.len() == spec.block_size;
     let out = buffer.as_mut_slice();
-    if !fits || out.len() < place_bytes(shape) {
+    if !fits || out.len() < slot_bytes(spec) {
         return None;
     }
-    put(out, 8, &BLOCK_MAGIC);
-    put(out, 12, &u32::from(block.parent.is_some()).to_le_bytes());
-    put(out, 16, &block.hash.0.to_le_bytes());
-    put(out, 32, &block.parent.map_or(0, |parent| parent.0).to_le_bytes());
-    put(out, 48, &(block.tokens.len() as u32).to_le_bytes());
-    put(out, 52, &(block.bytes.len() as u32).to_le_bytes());
-    put(out, 56, &shape.layout_digest.to_le_bytes());
-    for (place, token) in out[HEAD..].chunks_exact_mut(4).zip(&block.tokens) {
-        place.copy_from_slice(&token.to_le_bytes());
+    write_bytes(out, 8, &BLOCK_MAGIC);
+    write_bytes(out, 12, &u32::from(block.parent.is_some()).to_le_bytes());
+    write_bytes(out, 16, &block.hash.0.to_le_bytes());
+    write_bytes(out, 32, &block.parent.map_or(0, |parent| parent.0).to_le_bytes());
+    write_bytes(out, 48, &(block.tokens.len() as u32).to_le_bytes());
+    write_bytes(out, 52, &(block.bytes.len() as u32).to_le_bytes());
+    write_bytes(out, 56, &spec.layout_digest.to_le_bytes());
+    for (chunk, token) in out[BLOCK_HEADER_BYTES..].chunks_exact_mut(4).zip(&block.tokens) {
+        chunk.copy_from_slice(&token.to_le_bytes());
     }
-    let at = HEAD + 4 * block.tokens.len();
-    put(out, at, &block.bytes);
-    let end = at + block.bytes.len();
+    let offset = BLOCK_HEADER_BYTES + 4 * block.tokens.len();
+    write_bytes(out, offset, &block.bytes);
+    let end = offset + block.bytes.len();
     out[end..].fill(0);
-    Some(seal(&mut out[..end]))
+    Some(write_checksum(&mut out[..end]))
 }
 
-/// Reads a block back. `None` unless it is, bit by bit, the one of this hash and checksum.
-pub(super) fn read_block(mut buffer: PageBuffer, shape: &TierShape, hash: BlockHash, sum: u64) -> Option<TierBlock> {
-    let tokens_end = HEAD + 4 * shape.block_tokens;
-    let end = tokens_end + shape.block_bytes;
+/// Deserializes a block. Returns `None` unless it matches `spec`, `hash` and `checksum`.
+pub(super) fn decode_block(mut buffer: AlignedBuffer, spec: &OffloadBlockSpec, hash: BlockHash, checksum: u64) -> Option<OffloadedBlock> {
+    let tokens_end = BLOCK_HEADER_BYTES + 4 * spec.block_size;
+    let end = tokens_end + spec.block_bytes;
     let bytes = buffer.get(..end)?;
-    let right = u64::from_le_bytes(take(bytes, 0)) == sum
-        && XxHash3_64::oneshot(&bytes[8..]) == sum
-        && take(bytes, 8) == BLOCK_MAGIC
-        && u128::from_le_bytes(take(bytes, 16)) == hash.0
-        && u32::from_le_bytes(take(bytes, 48)) as usize == shape.block_tokens
-        && u32::from_le_bytes(take(bytes, 52)) as usize == shape.block_bytes
-        && u64::from_le_bytes(take(bytes, 56)) == shape.layout_digest;
-    if !right {
+    let is_valid = u64::from_le_bytes(read_array(bytes, 0)) == checksum
+        && XxHash3_64::oneshot(&bytes[8..]) == checksum
+        && read_array(bytes, 8) == BLOCK_MAGIC
+        && u128::from_le_bytes(read_array(bytes, 16)) == hash.0
+        && u32::from_le_bytes(read_array(bytes, 48)) as usize == spec.block_size
+        && u32::from_le_bytes(read_array(bytes, 52)) as usize == spec.block_bytes
+        && u64::from_le_bytes(read_array(bytes, 56)) == spec.layout_digest;
+    if !is_valid {
         return None;
     }
-    let parent = (take(bytes, 12) == 1u32.to_le_bytes()).then(|| BlockHash(u128::from_le_bytes(take(bytes, 32))));
-    let tokens = bytes[HEAD..tokens_end].chunks_exact(4).map(|token| TokenId::from_le_bytes(take(token, 0))).collect();
+    let parent = (read_array(bytes, 12) == 1u32.to_le_bytes()).then(|| BlockHash(u128::from_le_bytes(read_array(bytes, 32))));
+    let tokens = bytes[BLOCK_HEADER_BYTES..tokens_end].chunks_exact(4).map(|token| TokenId::from_le_bytes(read_array(token, 0))).collect();
     buffer.narrow(tokens_end, end);
-    Some(TierBlock { hash, parent, tokens, bytes: buffer })
+    Some(OffloadedBlock { hash, parent, tokens, bytes: buffer })
 }
 
-/// The first line of an index: what its blocks are.
-pub(super) fn first_line(shape: &TierShape) -> [u8; LINE] {
-    let mut line = [0; LINE];
-    put(&mut line, 8, &MAGIC);
-    put(&mut line, 16, &shape.layout_digest.to_le_bytes());
-    put(&mut line, 24, &shape.seed.0.to_le_bytes());
-    put(&mut line, 40, &(shape.block_tokens as u64).to_le_bytes());
-    put(&mut line, 48, &(shape.block_bytes as u64).to_le_bytes());
-    seal(&mut line);
-    line
+pub(super) fn index_header(spec: &OffloadBlockSpec) -> [u8; RECORD_BYTES] {
+    let mut record = [0; RECORD_BYTES];
+    write_bytes(&mut record, 8, &INDEX_MAGIC);
+    write_bytes(&mut record, 16, &spec.layout_digest.to_le_bytes());
+    write_bytes(&mut record, 24, &spec.seed.0.to_le_bytes());
+    write_bytes(&mut record, 40, &(spec.block_size as u64).to_le_bytes());
+    write_bytes(&mut record, 48, &(spec.block_bytes as u64).to_le_bytes());
+    write_checksum(&mut record);
+    record
 }
 
-/// One change of the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Line {
-    /// A block lies in a place.
-    Put(BlockHash, Stored),
-    /// A block is gone.
+pub(super) enum IndexRecord {
+    Put(BlockHash, SlotEntry),
     Remove(BlockHash),
 }
 
-impl Line {
-    pub(super) fn to_bytes(self) -> [u8; LINE] {
-        let mut line = [0; LINE];
+impl IndexRecord {
+    pub(super) fn to_bytes(self) -> [u8; RECORD_BYTES] {
+        let mut record = [0; RECORD_BYTES];
         match self {
             Self::Put(hash, stored) => {
-                (line[8], line[9]) = (1, u8::from(stored.parent.is_some()));
-                put(&mut line, 12, &stored.place.to_le_bytes());
-                put(&mut line, 16, &hash.0.to_le_bytes());
-                put(&mut line, 32, &stored.parent.map_or(0, |parent| parent.0).to_le_bytes());
-                put(&mut line, 48, &stored.tag.to_le_bytes());
+                (record[8], record[9]) = (1, u8::from(stored.parent.is_some()));
+                write_bytes(&mut record, 12, &stored.slot.to_le_bytes());
+                write_bytes(&mut record, 16, &hash.0.to_le_bytes());
+                write_bytes(&mut record, 32, &stored.parent.map_or(0, |parent| parent.0).to_le_bytes());
+                write_bytes(&mut record, 48, &stored.checksum.to_le_bytes());
             }
             Self::Remove(hash) => {
-                line[8] = 2;
-                put(&mut line, 16, &hash.0.to_le_bytes());
+                record[8] = 2;
+                write_bytes(&mut record, 16, &hash.0.to_le_bytes());
             }
         }
-        seal(&mut line);
-        line
+        write_checksum(&mut record);
+        record
     }
 
-    fn from_bytes(line: &[u8]) -> Option<Self> {
-        if line.len() != LINE || u64::from_le_bytes(take(line, 0)) != XxHash3_64::oneshot(&line[8..]) {
+    fn from_bytes(record: &[u8]) -> Option<Self> {
+        if record.len() != RECORD_BYTES || u64::from_le_bytes(read_array(record, 0)) != XxHash3_64::oneshot(&record[8..]) {
             return None;
         }
-        let hash = BlockHash(u128::from_le_bytes(take(line, 16)));
-        match line[8] {
+        let hash = BlockHash(u128::from_le_bytes(read_array(record, 16)));
+        match record[8] {
             1 => {
-                let parent = (line[9] == 1).then(|| BlockHash(u128::from_le_bytes(take(line, 32))));
-                let (place, tag) = (Place::from_le_bytes(take(line, 12)), u64::from_le_bytes(take(line, 48)));
-                Some(Self::Put(hash, Stored { place, parent, tag }))
+                let parent = (record[9] == 1).then(|| BlockHash(u128::from_le_bytes(read_array(record, 32))));
+                let (slot, checksum) = (SlotId::from_le_bytes(read_array(record, 12)), u64::from_le_bytes(read_array(record, 48)));
+                Some(Self::Put(hash, SlotEntry { slot, parent, checksum }))
             }
             2 => Some(Self::Remove(hash)),
             _ => None,
@@ -150,57 +145,57 @@ impl Line {
     }
 }
 
-/// What an index says.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Replay {
-    /// Its changes in order.
-    pub(super) lines: Vec<Line>,
-    /// Lines passed over: torn or changed since they were written.
-    pub(super) broken: usize,
+pub(super) struct ParsedIndex {
+    /// Valid records in log order.
+    pub(super) records: Vec<IndexRecord>,
+    /// Number of torn or corrupt records skipped.
+    pub(super) corrupt_records: usize,
 }
 
-/// Reads an index again. `None` when it is of other blocks, or none at all. A torn last line is passed over.
-pub(super) fn replay(bytes: &[u8], shape: &TierShape) -> Option<Replay> {
-    let (first, rest) = bytes.split_at_checked(LINE)?;
-    if first != first_line(shape) {
+/// Parses an index file, skipping corrupt records. Returns `None` if the header does not match
+/// `spec`.
+pub(super) fn parse_index(bytes: &[u8], spec: &OffloadBlockSpec) -> Option<ParsedIndex> {
+    let (header, rest) = bytes.split_at_checked(RECORD_BYTES)?;
+    if header != index_header(spec) {
         return None;
     }
-    let mut replay = Replay::default();
-    for line in rest.chunks(LINE) {
-        match Line::from_bytes(line) {
-            Some(line) => replay.lines.push(line),
-            None => replay.broken += 1,
+    let mut parsed = ParsedIndex::default();
+    for record in rest.chunks(RECORD_BYTES) {
+        match IndexRecord::from_bytes(record) {
+            Some(record) => parsed.records.push(record),
+            None => parsed.corrupt_records += 1,
         }
     }
-    Some(replay)
+    Some(parsed)
 }
 
-/// What lies where after these changes, the longest unused first: of a place the last block, of a block the last place.
-pub(super) fn settle(lines: &[Line]) -> Vec<(BlockHash, Stored)> {
-    let mut kept: HashMap<BlockHash, (usize, Stored), HashKeyed> = HashMap::default();
-    let mut owners: HashMap<Place, BlockHash> = HashMap::new();
-    for (number, line) in lines.iter().enumerate() {
-        match line {
-            Line::Put(hash, stored) => {
-                if let Some(before) = owners.insert(stored.place, *hash).filter(|before| before != hash) {
-                    kept.remove(&before);
+/// Returns the live entries, oldest first. The last write wins, both per slot and per block.
+pub(super) fn replay_records(records: &[IndexRecord]) -> Vec<(BlockHash, SlotEntry)> {
+    let mut live: HashMap<BlockHash, (usize, SlotEntry), BuildFoldHasher> = HashMap::default();
+    let mut owners: HashMap<SlotId, BlockHash> = HashMap::new();
+    for (seq, record) in records.iter().enumerate() {
+        match record {
+            IndexRecord::Put(hash, stored) => {
+                if let Some(previous) = owners.insert(stored.slot, *hash).filter(|previous| previous != hash) {
+                    live.remove(&previous);
                 }
-                if let Some((_, moved)) = kept.insert(*hash, (number, *stored))
-                    && moved.place != stored.place
+                if let Some((_, moved)) = live.insert(*hash, (seq, *stored))
+                    && moved.slot != stored.slot
                 {
-                    owners.remove(&moved.place);
+                    owners.remove(&moved.slot);
                 }
             }
-            Line::Remove(hash) => {
-                if let Some((_, gone)) = kept.remove(hash) {
-                    owners.remove(&gone.place);
+            IndexRecord::Remove(hash) => {
+                if let Some((_, removed)) = live.remove(hash) {
+                    owners.remove(&removed.slot);
                 }
             }
         }
     }
-    let mut kept: Vec<_> = kept.into_iter().map(|(hash, (number, stored))| (number, hash, stored)).collect();
-    kept.sort_unstable_by_key(|(number, ..)| *number);
-    kept.into_iter().map(|(_, hash, stored)| (hash, stored)).collect()
+    let mut live: Vec<_> = live.into_iter().map(|(hash, (seq, stored))| (seq, hash, stored)).collect();
+    live.sort_unstable_by_key(|(seq, ..)| *seq);
+    live.into_iter().map(|(_, hash, stored)| (hash, stored)).collect()
 }
 
 #[cfg(test)]
@@ -210,96 +205,94 @@ mod tests {
     use super::*;
     use crate::hash::HashSeed;
 
-    const SHAPE: TierShape = TierShape { block_bytes: 100, block_tokens: 3, layout_digest: 7, seed: HashSeed(9) };
+    const SPEC: OffloadBlockSpec = OffloadBlockSpec { block_bytes: 100, block_size: 3, layout_digest: 7, seed: HashSeed(9) };
 
-    fn block() -> TierBlock {
+    fn block() -> OffloadedBlock {
         let bytes: Vec<u8> = (0..100).collect();
         let (hash, parent) = (BlockHash(5), Some(BlockHash(4)));
-        TierBlock { hash, parent, tokens: vec![1, 2, 3].into(), bytes: bytes.into() }
+        OffloadedBlock { hash, parent, tokens: vec![1, 2, 3].into(), bytes: bytes.into() }
     }
 
-    fn written() -> (PageBuffer, u64) {
-        let mut buffer = PageBuffer::new(place_bytes(&SHAPE));
-        let sum = write_block(&block(), &SHAPE, &mut buffer).expect("of this shape");
-        (buffer, sum)
-    }
-
-    #[test]
-    fn a_block_comes_back_whole() {
-        let (buffer, sum) = written();
-        assert_eq!(buffer.len(), PAGE);
-        assert_eq!(sum, 3_715_720_889_340_810_495, "a change makes old disks unreadable: raise the version");
-        assert_eq!(read_block(buffer, &SHAPE, BlockHash(5), sum), Some(block()));
-        let other = TierBlock { tokens: vec![1].into(), ..block() };
-        assert_eq!(write_block(&other, &SHAPE, &mut PageBuffer::new(PAGE)), None);
+    fn encoded_block() -> (AlignedBuffer, u64) {
+        let mut buffer = AlignedBuffer::new(slot_bytes(&SPEC));
+        let checksum = encode_block(&block(), &SPEC, &mut buffer).expect("block matches the spec");
+        (buffer, checksum)
     }
 
     #[test]
-    fn another_block_in_its_place_is_no_block() {
-        let (buffer, sum) = written();
-        assert_eq!(read_block(buffer, &SHAPE, BlockHash(6), sum), None);
-        let (buffer, sum) = written();
-        assert_eq!(read_block(buffer, &SHAPE, BlockHash(5), sum ^ 1), None);
-        assert_eq!(read_block(PageBuffer::new(10), &SHAPE, BlockHash(5), sum), None);
+    fn block_round_trips() {
+        let (buffer, checksum) = encoded_block();
+        assert_eq!(buffer.len(), DIRECT_IO_ALIGN);
+        assert_eq!(checksum, 3_715_720_889_340_810_495, "the disk format changed; bump its version");
+        assert_eq!(decode_block(buffer, &SPEC, BlockHash(5), checksum), Some(block()));
+        let other = OffloadedBlock { tokens: vec![1].into(), ..block() };
+        assert_eq!(encode_block(&other, &SPEC, &mut AlignedBuffer::new(DIRECT_IO_ALIGN)), None);
     }
 
     #[test]
-    fn an_index_of_other_blocks_is_not_read() {
-        let first = first_line(&SHAPE);
-        assert_eq!(replay(&first, &SHAPE), Some(Replay::default()));
-        assert_eq!(replay(&first, &TierShape { layout_digest: 8, ..SHAPE }), None);
-        assert_eq!(replay(&first[..63], &SHAPE), None);
+    fn wrong_hash_checksum_or_length_is_rejected() {
+        let (buffer, checksum) = encoded_block();
+        assert_eq!(decode_block(buffer, &SPEC, BlockHash(6), checksum), None);
+        let (buffer, checksum) = encoded_block();
+        assert_eq!(decode_block(buffer, &SPEC, BlockHash(5), checksum ^ 1), None);
+        assert_eq!(decode_block(AlignedBuffer::new(10), &SPEC, BlockHash(5), checksum), None);
     }
 
     #[test]
-    fn the_last_word_about_a_place_and_a_block_counts() {
-        let (put, gone) = (
-            |hash, place| Line::Put(BlockHash(hash), Stored { place, parent: None, tag: 0 }),
-            |hash| Line::Remove(BlockHash(hash)),
+    fn index_with_different_spec_is_rejected() {
+        let header = index_header(&SPEC);
+        assert_eq!(parse_index(&header, &SPEC), Some(ParsedIndex::default()));
+        assert_eq!(parse_index(&header, &OffloadBlockSpec { layout_digest: 8, ..SPEC }), None);
+        assert_eq!(parse_index(&header[..63], &SPEC), None);
+    }
+
+    #[test]
+    fn last_record_wins_per_slot_and_block() {
+        let (put, remove) = (
+            |hash, slot| IndexRecord::Put(BlockHash(hash), SlotEntry { slot, parent: None, checksum: 0 }),
+            |hash| IndexRecord::Remove(BlockHash(hash)),
         );
-        let settled = |lines: &[Line]| -> Vec<(u128, Place)> {
-            settle(lines).into_iter().map(|(hash, stored)| (hash.0, stored.place)).collect()
+        let replayed = |records: &[IndexRecord]| -> Vec<(u128, SlotId)> {
+            replay_records(records).into_iter().map(|(hash, stored)| (hash.0, stored.slot)).collect()
         };
-        assert_eq!(settled(&[put(1, 2), put(2, 0), put(3, 2), put(2, 1)]), [(3, 2), (2, 1)]);
-        assert_eq!(settled(&[put(1, 0), gone(1), put(2, 0), gone(1), gone(7)]), [(2, 0)]);
-        assert_eq!(settled(&[put(1, 0), put(1, 1), put(2, 0), put(3, 1)]), [(2, 0), (3, 1)]);
+        assert_eq!(replayed(&[put(1, 2), put(2, 0), put(3, 2), put(2, 1)]), [(3, 2), (2, 1)]);
+        assert_eq!(replayed(&[put(1, 0), remove(1), put(2, 0), remove(1), remove(7)]), [(2, 0)]);
+        assert_eq!(replayed(&[put(1, 0), put(1, 1), put(2, 0), put(3, 1)]), [(2, 0), (3, 1)]);
     }
 
-    fn line() -> impl Strategy<Value = Line> {
+    fn record() -> impl Strategy<Value = IndexRecord> {
         let put = (any::<u128>(), any::<Option<u128>>(), any::<u32>(), any::<u64>()).prop_map(
-            |(hash, parent, place, tag)| {
-                Line::Put(BlockHash(hash), Stored { place, parent: parent.map(BlockHash), tag })
+            |(hash, parent, slot, checksum)| {
+                IndexRecord::Put(BlockHash(hash), SlotEntry { slot, parent: parent.map(BlockHash), checksum })
             },
         );
-        prop_oneof![put, any::<u128>().prop_map(|hash| Line::Remove(BlockHash(hash)))]
+        prop_oneof![put, any::<u128>().prop_map(|hash| IndexRecord::Remove(BlockHash(hash)))]
     }
 
     proptest! {
-        /// Cut anywhere: every whole line is there, the torn one is not.
         #[test]
-        fn a_torn_index_loses_its_last_line(lines in prop::collection::vec(line(), 0..8), cut in 0usize..LINE * 9) {
-            let mut bytes = first_line(&SHAPE).to_vec();
-            lines.iter().for_each(|line| bytes.extend(line.to_bytes()));
-            bytes.truncate(cut.max(LINE));
-            let whole = bytes.len() / LINE - 1;
-            let read = replay(&bytes, &SHAPE).expect("of this shape");
-            prop_assert_eq!(&read.lines, &lines[..whole]);
-            prop_assert_eq!(read.broken, usize::from(!bytes.len().is_multiple_of(LINE)));
-        }
-
-        /// A flipped bit anywhere in a block is seen.
-        #[test]
-        fn a_flipped_bit_is_seen(at in 0usize..176, bit in 0u8..8) {
-            let (mut buffer, sum) = written();
-            buffer.as_mut_slice()[at] ^= 1 << bit;
-            prop_assert_eq!(read_block(buffer, &SHAPE, BlockHash(5), sum), None);
+        fn truncated_index_loses_only_the_torn_record(records in prop::collection::vec(record(), 0..8), cut in 0usize..RECORD_BYTES * 9) {
+            let mut bytes = index_header(&SPEC).to_vec();
+            records.iter().for_each(|record| bytes.extend(record.to_bytes()));
+            bytes.truncate(cut.max(RECORD_BYTES));
+            let complete = bytes.len() / RECORD_BYTES - 1;
+            let read = parse_index(&bytes, &SPEC).expect("header matches the spec");
+            prop_assert_eq!(&read.records, &records[..complete]);
+            prop_assert_eq!(read.corrupt_records, usize::from(!bytes.len().is_multiple_of(RECORD_BYTES)));
         }
 
         #[test]
-        fn any_bytes_are_read_without_a_fault(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-            let whole = [first_line(&SHAPE).as_slice(), &bytes].concat();
-            prop_assert!(replay(&whole, &SHAPE).is_some());
-            prop_assert!(replay(&bytes, &SHAPE).is_none());
+        fn bit_flip_is_detected(offset in 0usize..176, bit in 0u8..8) {
+            let (mut buffer, checksum) = encoded_block();
+            buffer.as_mut_slice()[offset] ^= 1 << bit;
+            prop_assert_eq!(decode_block(buffer, &SPEC, BlockHash(5), checksum), None);
+        }
+
+        #[test]
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+            let complete = [index_header(&SPEC).as_slice(), &bytes].concat();
+            prop_assert!(parse_index(&complete, &SPEC).is_some());
+            prop_assert!(parse_index(&bytes, &SPEC).is_none());
         }
     }
 }

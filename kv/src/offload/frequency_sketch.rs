@@ -1,55 +1,51 @@
-//! How often each block was asked for lately, roughly: small counters in four rows that halve now and then.
+//! Count-min sketch of block access frequency, for TinyLFU admission.
 //!
-//! Called by the tiers: each request's chain is noted, a shelf that is full compares two blocks.
-//! Never: counts lower than the truth since the last halving, up to [`COUNT_MAX`]. Bounds: fixed memory, 1 to 4 MiB.
+//! Four rows of saturating counters are halved periodically. Memory is fixed, from 4 KiB to 4 MiB.
 
 use starling_ids::BlockHash;
 
-/// Counters stop here.
-pub(super) const COUNT_MAX: u8 = 15;
+pub(super) const MAX_COUNT: u8 = 15;
 
 const ROWS: usize = 4;
 
-/// See the module.
 #[derive(Debug, Clone)]
-pub(super) struct Sketch {
+pub(super) struct FrequencySketch {
     rows: [Box<[u8]>; ROWS],
     mask: usize,
-    /// Notes since the last halving.
-    noted: usize,
+    /// Increments since the last halving.
+    samples: usize,
 }
 
-impl Sketch {
-    /// Counters for a cache of `blocks` blocks.
+impl FrequencySketch {
+    /// Creates a sketch sized for a cache of `blocks` blocks.
     #[must_use]
     pub(super) fn new(blocks: usize) -> Self {
         let width = blocks.saturating_mul(4).clamp(1 << 10, 1 << 20).next_power_of_two();
-        Self { rows: std::array::from_fn(|_| vec![0; width].into()), mask: width - 1, noted: 0 }
+        Self { rows: std::array::from_fn(|_| vec![0; width].into()), mask: width - 1, samples: 0 }
     }
 
-    /// One use more.
-    pub(super) fn note(&mut self, hash: BlockHash) {
-        for (row, at) in self.rows.iter_mut().zip(places(hash, self.mask)) {
-            row[at] = row[at].saturating_add(1).min(COUNT_MAX);
+    pub(super) fn increment(&mut self, hash: BlockHash) {
+        for (row, index) in self.rows.iter_mut().zip(counter_indices(hash, self.mask)) {
+            row[index] = row[index].saturating_add(1).min(MAX_COUNT);
         }
-        self.noted += 1;
-        // What was in use once must not stay so for ever.
-        if self.noted > 8 * (self.mask + 1) {
-            self.noted = 0;
+        self.samples += 1;
+        // Age the counters so that past popularity decays.
+        if self.samples > 8 * (self.mask + 1) {
+            self.samples = 0;
             self.rows.iter_mut().flat_map(|row| row.iter_mut()).for_each(|count| *count /= 2);
         }
     }
 
-    /// Uses lately, at least 1: a block that is here at all was used by its writer.
+    /// Estimates recent accesses. Returns at least 1, for the request that computed the block.
     #[must_use]
-    pub(super) fn count(&self, hash: BlockHash) -> u8 {
-        let counts = self.rows.iter().zip(places(hash, self.mask)).map(|(row, at)| row[at]);
+    pub(super) fn estimate(&self, hash: BlockHash) -> u8 {
+        let counts = self.rows.iter().zip(counter_indices(hash, self.mask)).map(|(row, index)| row[index]);
         counts.min().unwrap_or(0).max(1)
     }
 }
 
-/// A place in each row. Hashes are uniform already, so their words serve.
-fn places(hash: BlockHash, mask: usize) -> [usize; ROWS] {
+/// Block hashes are uniform, so each row uses 32 bits of the hash directly.
+fn counter_indices(hash: BlockHash, mask: usize) -> [usize; ROWS] {
     std::array::from_fn(|row| (hash.0 >> (32 * row)) as u32 as usize & mask)
 }
 
@@ -62,22 +58,22 @@ mod tests {
     }
 
     #[test]
-    fn a_block_in_use_counts_more_than_one_seen_once() {
-        let mut sketch = Sketch::new(100);
+    fn frequent_block_has_higher_estimate() {
+        let mut sketch = FrequencySketch::new(100);
         for n in 0..500 {
-            sketch.note(block(n));
+            sketch.increment(block(n));
         }
-        (0..6).for_each(|_| sketch.note(block(7)));
-        assert!(sketch.count(block(7)) >= 6);
-        assert_eq!(sketch.count(block(100_000)), 1);
+        (0..6).for_each(|_| sketch.increment(block(7)));
+        assert!(sketch.estimate(block(7)) >= 6);
+        assert_eq!(sketch.estimate(block(100_000)), 1);
     }
 
     #[test]
-    fn counts_fade() {
-        let mut sketch = Sketch::new(1);
-        (0..20).for_each(|_| sketch.note(block(7)));
-        assert_eq!(sketch.count(block(7)), COUNT_MAX);
-        (0..4 * 8 * 1_024 + 4).for_each(|_| sketch.note(block(9)));
-        assert_eq!(sketch.count(block(7)), 1);
+    fn counts_decay() {
+        let mut sketch = FrequencySketch::new(1);
+        (0..20).for_each(|_| sketch.increment(block(7)));
+        assert_eq!(sketch.estimate(block(7)), MAX_COUNT);
+        (0..4 * 8 * 1_024 + 4).for_each(|_| sketch.increment(block(9)));
+        assert_eq!(sketch.estimate(block(7)), 1);
     }
 }

@@ -1,7 +1,7 @@
-//! What lies on which tier, what is on its way, what pays: every decision of the tiers, without I/O and without a clock.
+//! I/O-free offloading state: block placement, disk queues and fetch decisions.
 //!
-//! Called by the store under its lock. Never: touches a file. Bounds: see each shelf; [`LEAVING_BYTES`] on their way to
-//! disk, in memory meanwhile; reads are as many as the callers have blocks to put them.
+//! The write queue is bounded by [`MAX_WRITE_QUEUE_BYTES`]. Reads are bounded by the destination
+//! blocks that callers have available.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -11,473 +11,466 @@ use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-use super::Arrival;
-use super::Ticket;
-use super::TierBlock;
+use super::FetchResult;
+use super::FetchId;
+use super::OffloadedBlock;
 use super::TierInventory;
-use super::TierLoad;
-use super::TierShape;
-use super::TierStats;
-use super::cost_model::Forecast;
-use super::cost_model::Need;
-use super::cost_model::Worth;
-use super::disk_format::Line;
-use super::tier_slots::Place;
-use super::tier_slots::Shelf;
-use super::tier_slots::Stored;
-use super::tier_slots::Taken;
-use super::frequency_sketch::Sketch;
+use super::TierUsage;
+use super::OffloadBlockSpec;
+use super::OffloadStats;
+use super::cost_model::FetchCostModel;
+use super::cost_model::FetchQuery;
+use super::cost_model::FetchPlan;
+use super::disk_format::IndexRecord;
+use super::tier_slots::SlotId;
+use super::tier_slots::TierSlots;
+use super::tier_slots::SlotEntry;
+use super::tier_slots::SlotAllocation;
+use super::frequency_sketch::FrequencySketch;
 use crate::events::KvEvent;
-use crate::hash::HashKeyed;
+use crate::hash::BuildFoldHasher;
 use crate::tier::Tier;
 
-/// Bytes of blocks that wait to be written to disk; at least 8 blocks. What comes beyond them is lost to the cache.
-pub const LEAVING_BYTES: usize = 64 << 20;
+/// Size limit of the disk write queue, clamped to between 8 and 4,096 blocks. Excess blocks are
+/// dropped.
+pub const MAX_WRITE_QUEUE_BYTES: usize = 64 << 20;
 
-/// A read that takes longer than this is one of a disk that does not answer.
-const STALLED: Duration = Duration::from_secs(1);
+/// The disk is considered unresponsive once a read has been in flight this long.
+const DISK_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// After a failed write nothing is written for this long.
-const WRITE_PAUSE: Duration = Duration::from_secs(5);
+const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(5);
 
 /// A block to read from disk.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadJob {
-    pub(super) number: u64,
-    pub(super) ticket: Ticket,
+    pub(super) id: u64,
+    pub(super) fetch_id: FetchId,
     pub(super) index: usize,
     pub(super) hash: BlockHash,
-    pub(super) stored: Stored,
+    pub(super) entry: SlotEntry,
 }
 
-/// A block to write to disk, and which one was there before.
+/// A block to write to disk, and the block evicted from its slot.
 #[derive(Debug)]
 pub(super) struct WriteJob {
-    pub(super) block: Arc<TierBlock>,
-    pub(super) place: Place,
-    pub(super) gone: Option<BlockHash>,
+    pub(super) block: Arc<OffloadedBlock>,
+    pub(super) slot: SlotId,
+    pub(super) evicted: Option<BlockHash>,
 }
 
-/// Why a read gave no block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadFault {
+pub(super) enum ReadError {
     Unreadable,
     Corrupt,
 }
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Book {
-    shape: TierShape,
-    host: Shelf,
-    memory: Vec<Option<Arc<TierBlock>>>,
-    disk: Shelf,
-    /// On their way to disk, in order.
-    leaving: VecDeque<BlockHash>,
-    /// Those on their way and being written.
-    departing: HashMap<BlockHash, Arc<TierBlock>, HashKeyed>,
-    leaving_max: usize,
-    reads: VecDeque<ReadJob>,
-    /// Reads under way and when they began.
-    under_way: BTreeMap<u64, Duration>,
-    numbers: u64,
-    sketch: Sketch,
-    pub(super) forecast: Forecast,
+pub(super) struct OffloadManager {
+    spec: OffloadBlockSpec,
+    host: TierSlots,
+    host_blocks: Vec<Option<Arc<OffloadedBlock>>>,
+    disk: TierSlots,
+    write_queue: VecDeque<BlockHash>,
+    /// Blocks queued or being written. These can still be fetched from memory.
+    pending_writes: HashMap<BlockHash, Arc<OffloadedBlock>, BuildFoldHasher>,
+    max_queued_writes: usize,
+    read_queue: VecDeque<ReadJob>,
+    /// Start times by read ID.
+    inflight_reads: BTreeMap<u64, Duration>,
+    last_read_id: u64,
+    sketch: FrequencySketch,
+    pub(super) cost_model: FetchCostModel,
     paused_until: Duration,
     events: Vec<KvEvent>,
-    stats: TierStats,
+    stats: OffloadStats,
 }
 
-impl Book {
-    pub(super) fn new(shape: TierShape, host_bytes: u64, disk: Shelf) -> Self {
-        let cost = (shape.block_bytes + 4 * shape.block_tokens).max(1);
-        let host = Shelf::new(u32::try_from(host_bytes / cost as u64).unwrap_or(u32::MAX));
-        let blocks = host.places_max() as usize + disk.places_max() as usize;
+impl OffloadManager {
+    pub(super) fn new(spec: OffloadBlockSpec, host_bytes: u64, disk: TierSlots) -> Self {
+        let bytes_per_block = (spec.block_bytes + 4 * spec.block_size).max(1);
+        let host = TierSlots::new(u32::try_from(host_bytes / bytes_per_block as u64).unwrap_or(u32::MAX));
+        let blocks = host.capacity() as usize + disk.capacity() as usize;
         Self {
-            shape,
+            spec,
             host,
-            memory: Vec::new(),
+            host_blocks: Vec::new(),
             disk,
-            leaving: VecDeque::new(),
-            departing: HashMap::default(),
-            leaving_max: (LEAVING_BYTES / cost).clamp(8, 4_096),
-            reads: VecDeque::new(),
-            under_way: BTreeMap::new(),
-            numbers: 0,
-            sketch: Sketch::new(blocks),
-            forecast: Forecast::default(),
+            write_queue: VecDeque::new(),
+            pending_writes: HashMap::default(),
+            max_queued_writes: (MAX_WRITE_QUEUE_BYTES / bytes_per_block).clamp(8, 4_096),
+            read_queue: VecDeque::new(),
+            inflight_reads: BTreeMap::new(),
+            last_read_id: 0,
+            sketch: FrequencySketch::new(blocks),
+            cost_model: FetchCostModel::default(),
             paused_until: Duration::ZERO,
             events: Vec::new(),
-            stats: TierStats { block_bytes: shape.block_bytes as u64, ..TierStats::default() },
+            stats: OffloadStats { block_bytes: spec.block_bytes as u64, ..OffloadStats::default() },
         }
     }
 
-    // What is asked for.
+    // Read path.
 
-    /// A request came with this chain.
-    pub(super) fn note(&mut self, chain: &[BlockHash]) {
+    /// Updates the frequency and recency of a request's blocks.
+    pub(super) fn record_access(&mut self, chain: &[BlockHash]) {
         for hash in chain.iter().rev() {
-            self.sketch.note(*hash);
+            self.sketch.increment(*hash);
             self.host.touch(*hash);
             self.disk.touch(*hash);
         }
     }
 
-    fn place_of(&self, hash: BlockHash) -> Option<Tier> {
-        if self.host.get(hash).is_some() || self.departing.contains_key(&hash) {
+    fn tier_of(&self, hash: BlockHash) -> Option<Tier> {
+        if self.host.get(hash).is_some() || self.pending_writes.contains_key(&hash) {
             return Some(Tier::Host);
         }
         self.disk.get(hash).map(|_| Tier::Disk)
     }
 
-    /// Leading blocks of a chain that are worth fetching. The chain is counted as asked for.
-    pub(super) fn worth(&mut self, chain: &[BlockHash], now: Duration) -> Option<Worth> {
-        self.stats.asked += chain.len() as u64;
-        let lies: Vec<Tier> = chain.iter().map_while(|hash| self.place_of(*hash)).collect();
-        self.stats.found += lies.len() as u64;
-        let stuck = self.stuck(now);
-        let worth = self.forecast.worth(Need {
-            chain: &lies,
-            block_bytes: self.shape.block_bytes,
-            block_tokens: self.shape.block_tokens,
-            queued: self.reads.len(),
-            stuck,
+    /// Decides how much of `chain` to fetch and updates the lookup statistics.
+    pub(super) fn plan_fetch(&mut self, chain: &[BlockHash], now: Duration) -> Option<FetchPlan> {
+        self.stats.lookups += chain.len() as u64;
+        let tiers: Vec<Tier> = chain.iter().map_while(|hash| self.tier_of(*hash)).collect();
+        self.stats.hits += tiers.len() as u64;
+        let oldest_read_age = self.oldest_read_age(now);
+        let plan = self.cost_model.plan_fetch(FetchQuery {
+            chain: &tiers,
+            block_bytes: self.spec.block_bytes,
+            block_size: self.spec.block_size,
+            queued_reads: self.read_queue.len(),
+            oldest_read_age,
             now,
         });
-        let left = (lies.len() - worth.map_or(0, |worth| worth.blocks)) as u64;
-        *if stuck > STALLED { &mut self.stats.stalled } else { &mut self.stats.slower } += left;
-        worth
+        let skipped = (tiers.len() - plan.map_or(0, |plan| plan.blocks)) as u64;
+        *if oldest_read_age > DISK_STALL_THRESHOLD { &mut self.stats.skipped_stalled } else { &mut self.stats.skipped_slow } += skipped;
+        plan
     }
 
-    /// Leading blocks of a chain that can be read for another worker, which has decided that it wants them. What lies behind a disk
-    /// that does not answer is left out.
-    pub(super) fn lendable(&mut self, chain: &[BlockHash], now: Duration) -> usize {
-        let lies: Vec<Tier> = chain.iter().map_while(|hash| self.place_of(*hash)).collect();
-        if self.stuck(now) <= STALLED {
-            return lies.len();
+    /// Returns how many leading blocks can be served to another worker, bypassing the cost model.
+    /// Stops at the first disk block if the disk is stalled.
+    pub(super) fn readable_prefix_len(&mut self, chain: &[BlockHash], now: Duration) -> usize {
+        let tiers: Vec<Tier> = chain.iter().map_while(|hash| self.tier_of(*hash)).collect();
+        if self.oldest_read_age(now) <= DISK_STALL_THRESHOLD {
+            return tiers.len();
         }
-        let host = lies.iter().take_while(|tier| **tier == Tier::Host).count();
-        self.stats.stalled += (lies.len() - host) as u64;
+        let host = tiers.iter().take_while(|tier| **tier == Tier::Host).count();
+        self.stats.skipped_stalled += (tiers.len() - host) as u64;
         host
     }
 
-    /// How long the oldest read under way has taken so far.
-    fn stuck(&self, now: Duration) -> Duration {
-        self.under_way.values().min().map_or(Duration::ZERO, |oldest| now.saturating_sub(*oldest))
+    fn oldest_read_age(&self, now: Duration) -> Duration {
+        self.inflight_reads.values().min().map_or(Duration::ZERO, |oldest| now.saturating_sub(*oldest))
     }
 
-    /// Begins to fetch blocks, numbered from `first` on. What is in memory is there at once; the rest comes from [`Book::next_read`].
-    pub(super) fn fetch(&mut self, ticket: Ticket, first: usize, chain: &[BlockHash]) -> Vec<Arrival> {
-        let mut here = Vec::new();
+    /// Starts a fetch, numbering blocks from `first`. Returns memory hits and misses immediately
+    /// and queues disk reads for [`Self::next_read`].
+    pub(super) fn fetch(&mut self, fetch_id: FetchId, first: usize, chain: &[BlockHash]) -> Vec<FetchResult> {
+        let mut ready = Vec::new();
         for (index, hash) in (first..).zip(chain.iter().copied()) {
-            let held = self.host.get(hash).and_then(|stored| self.memory.get(stored.place as usize)?.clone());
-            let (tier, block) = match held.or_else(|| self.departing.get(&hash).cloned()) {
+            let in_memory = self.host.get(hash).and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone());
+            let (tier, block) = match in_memory.or_else(|| self.pending_writes.get(&hash).cloned()) {
                 Some(block) => (Tier::Host, Some(block)),
                 None => match self.disk.pin(hash) {
-                    Some(stored) => {
-                        self.numbers += 1;
-                        self.reads.push_back(ReadJob { number: self.numbers, ticket, index, hash, stored });
+                    Some(entry) => {
+                        self.last_read_id += 1;
+                        self.read_queue.push_back(ReadJob { id: self.last_read_id, fetch_id, index, hash, entry });
                         continue;
                     }
                     None => (Tier::Disk, None),
                 },
             };
-            here.push(Arrival { ticket, index, tier, block });
+            ready.push(FetchResult { fetch_id, index, tier, block });
         }
-        here
+        ready
     }
 
-    /// Nobody waits for these blocks any more; what is being read is read to its end and told to nobody.
-    pub(super) fn forget(&mut self, ticket: Ticket) {
-        let (gone, kept): (VecDeque<ReadJob>, _) = self.reads.drain(..).partition(|job| job.ticket == ticket);
-        self.reads = kept;
-        gone.iter().for_each(|job| self.disk.unpin(job.stored.place));
+    /// Cancels a fetch's queued reads. In-flight reads run to completion.
+    pub(super) fn cancel_fetch(&mut self, fetch_id: FetchId) {
+        let (canceled, kept): (VecDeque<ReadJob>, _) = self.read_queue.drain(..).partition(|job| job.fetch_id == fetch_id);
+        self.read_queue = kept;
+        canceled.iter().for_each(|job| self.disk.unpin(job.entry.slot));
     }
 
-    /// A request waited too long.
-    pub(super) fn late(&mut self) {
-        self.stats.late += 1;
+    pub(super) fn record_timeout(&mut self) {
+        self.stats.timeouts += 1;
     }
 
-    /// The engine has taken a block.
-    pub(super) fn fetched(&mut self, tier: Tier) {
+    pub(super) fn record_fetched(&mut self, tier: Tier) {
         self.stats.fetched += 1;
-        self.load(tier).fetched += 1;
+        self.usage_mut(tier).fetched += 1;
     }
 
     pub(super) fn next_read(&mut self, now: Duration) -> Option<ReadJob> {
-        let job = self.reads.pop_front()?;
-        self.under_way.insert(job.number, now);
+        let job = self.read_queue.pop_front()?;
+        self.inflight_reads.insert(job.id, now);
         Some(job)
     }
 
-    /// A read has ended. A block that cannot be trusted is forgotten.
-    pub(super) fn read_done(
+    /// Completes a read. An unreadable or corrupt block is removed from the tier.
+    pub(super) fn complete_read(
         &mut self,
         job: &ReadJob,
         now: Duration,
-        read: Result<TierBlock, ReadFault>,
-    ) -> (Arrival, Option<Line>) {
-        let beside = self.under_way.len().max(1);
-        let began = self.under_way.remove(&job.number).unwrap_or(now);
-        let took = now.saturating_sub(began) / u32::try_from(beside).unwrap_or(u32::MAX);
-        self.forecast.read(Tier::Disk, self.shape.block_bytes, took, now);
-        self.disk.unpin(job.stored.place);
-        let mut line = None;
+        read: Result<OffloadedBlock, ReadError>,
+    ) -> (FetchResult, Option<IndexRecord>) {
+        let concurrency = self.inflight_reads.len().max(1);
+        let started_at = self.inflight_reads.remove(&job.id).unwrap_or(now);
+        let elapsed = now.saturating_sub(started_at) / u32::try_from(concurrency).unwrap_or(u32::MAX);
+        self.cost_model.record_read(Tier::Disk, self.spec.block_bytes, elapsed, now);
+        self.disk.unpin(job.entry.slot);
+        let mut record = None;
         let block = match read {
             Ok(block) => Some(Arc::new(block)),
-            Err(fault) => {
-                match fault {
-                    ReadFault::Unreadable => self.stats.disk.unreadable += 1,
-                    ReadFault::Corrupt => self.stats.disk.corrupt += 1,
+            Err(error) => {
+                match error {
+                    ReadError::Unreadable => self.stats.disk.read_errors += 1,
+                    ReadError::Corrupt => self.stats.disk.corrupt += 1,
                 }
-                // It may have been written anew meanwhile.
-                if self.disk.get(job.hash) == Some(job.stored) {
+                // The block may have been rewritten during the read.
+                if self.disk.get(job.hash) == Some(job.entry) {
                     self.disk.remove(job.hash);
-                    self.note_removed(Tier::Disk, job.hash);
-                    line = Some(Line::Remove(job.hash));
+                    self.emit_removed(Tier::Disk, job.hash);
+                    record = Some(IndexRecord::Remove(job.hash));
                 }
                 None
             }
         };
-        (Arrival { ticket: job.ticket, index: job.index, tier: Tier::Disk, block }, line)
+        (FetchResult { fetch_id: job.fetch_id, index: job.index, tier: Tier::Disk, block }, record)
     }
 
-    // What comes down.
+    // Write path.
 
-    /// Whether a block that leaves the device is to be copied here. One that lies here already counts as used.
-    pub(super) fn wants(&mut self, hash: BlockHash, now: Duration) -> bool {
+    /// Returns whether to offload a block evicted from the device. Refreshes an existing copy's
+    /// recency.
+    pub(super) fn should_offload(&mut self, hash: BlockHash, now: Duration) -> bool {
         if self.host.get(hash).is_some() {
             self.host.touch(hash);
             return false;
         }
-        self.host.places_max() > 0 || self.disk_wants(hash, now)
+        self.host.capacity() > 0 || self.should_write_to_disk(hash, now)
     }
 
-    fn disk_wants(&mut self, hash: BlockHash, now: Duration) -> bool {
-        if self.disk.places_max() == 0 || self.departing.contains_key(&hash) {
+    fn should_write_to_disk(&mut self, hash: BlockHash, now: Duration) -> bool {
+        if self.disk.capacity() == 0 || self.pending_writes.contains_key(&hash) {
             return false;
         }
         if self.disk.get(hash).is_some() {
             self.disk.touch(hash);
             return false;
         }
-        if self.leaving.len() >= self.leaving_max || now < self.paused_until {
+        if self.write_queue.len() >= self.max_queued_writes || now < self.paused_until {
             self.stats.disk.dropped += 1;
             return false;
         }
         true
     }
 
-    /// A block that left the device: to the host's memory, whose own last one goes to disk.
-    pub(super) fn offer(&mut self, block: Arc<TierBlock>, now: Duration) {
+    /// Stores a block in host memory. Blocks that the host tier evicts or rejects are queued for
+    /// disk.
+    pub(super) fn offload(&mut self, block: Arc<OffloadedBlock>, now: Duration) {
         let hash = block.hash;
-        let place = match self.host.take(hash, &self.sketch) {
-            Taken::Free(place) => place,
-            Taken::Instead(place, gone) => {
+        let slot = match self.host.allocate(hash, &self.sketch) {
+            SlotAllocation::Free(slot) => slot,
+            SlotAllocation::Replaced(slot, evicted) => {
                 self.stats.host.evicted += 1;
-                self.note_removed(Tier::Host, gone);
-                if let Some(gone) = self.memory.get_mut(place as usize).and_then(Option::take) {
-                    self.leave(gone, now);
+                self.emit_removed(Tier::Host, evicted);
+                if let Some(evicted) = self.host_blocks.get_mut(slot as usize).and_then(Option::take) {
+                    self.enqueue_write(evicted, now);
                 }
-                place
+                slot
             }
-            Taken::Refused => {
-                self.stats.host.refused += u64::from(self.host.places_max() > 0 && self.host.get(hash).is_none());
-                return self.leave(block, now);
+            SlotAllocation::Rejected => {
+                self.stats.host.rejected += u64::from(self.host.capacity() > 0 && self.host.get(hash).is_none());
+                return self.enqueue_write(block, now);
             }
         };
-        if self.memory.len() <= place as usize {
-            self.memory.resize(place as usize + 1, None);
+        if self.host_blocks.len() <= slot as usize {
+            self.host_blocks.resize(slot as usize + 1, None);
         }
         let parent = block.parent;
-        self.memory[place as usize] = Some(block);
-        self.host.stored(place, parent, 0);
+        self.host_blocks[slot as usize] = Some(block);
+        self.host.commit_write(slot, parent, 0);
         self.stats.host.stored += 1;
-        self.note_stored(Tier::Host, parent, hash);
+        self.emit_stored(Tier::Host, parent, hash);
     }
 
-    /// Queues a block for the disk.
-    fn leave(&mut self, block: Arc<TierBlock>, now: Duration) {
-        if self.disk_wants(block.hash, now) {
-            self.leaving.push_back(block.hash);
-            self.departing.insert(block.hash, block);
+    fn enqueue_write(&mut self, block: Arc<OffloadedBlock>, now: Duration) {
+        if self.should_write_to_disk(block.hash, now) {
+            self.write_queue.push_back(block.hash);
+            self.pending_writes.insert(block.hash, block);
         }
     }
 
-    /// Queues what lies in the host's memory alone, the longest unused first, while there is room. True when all is queued.
+    /// Moves host-only blocks to the write queue in LRU order. Returns `false` if the queue fills
+    /// up first.
     pub(super) fn flush(&mut self, now: Duration) -> bool {
-        let alone = |hash: &BlockHash| self.disk.get(*hash).is_none() && !self.departing.contains_key(hash);
-        let hosts: Vec<BlockHash> = self.host.iter().map(|(hash, _)| hash).filter(alone).collect();
-        for hash in hosts {
-            if self.leaving.len() >= self.leaving_max {
+        let is_host_only = |hash: &BlockHash| self.disk.get(*hash).is_none() && !self.pending_writes.contains_key(hash);
+        let host_hashes: Vec<BlockHash> = self.host.iter().map(|(hash, _)| hash).filter(is_host_only).collect();
+        for hash in host_hashes {
+            if self.write_queue.len() >= self.max_queued_writes {
                 return false;
             }
-            let stored = self.host.get(hash);
-            if let Some(block) = stored.and_then(|stored| self.memory.get(stored.place as usize)?.clone()) {
-                self.leave(block, now);
+            let entry = self.host.get(hash);
+            if let Some(block) = entry.and_then(|entry| self.host_blocks.get(entry.slot as usize)?.clone()) {
+                self.enqueue_write(block, now);
             }
-            // What the disk refuses must not be offered again and again.
+            // Remove the block even if the disk rejects it, so the next flush does not retry it.
             self.host.remove(hash);
         }
         true
     }
 
-    /// Room on the way to disk.
-    pub(super) fn has_room(&self) -> bool {
-        self.leaving.len() < self.leaving_max
+    pub(super) fn has_write_capacity(&self) -> bool {
+        self.write_queue.len() < self.max_queued_writes
     }
 
-    /// Nothing is on its way to disk.
-    pub(super) fn is_settled(&self) -> bool {
-        self.departing.is_empty()
+    pub(super) fn is_flushed(&self) -> bool {
+        self.pending_writes.is_empty()
     }
 
     pub(super) fn next_write(&mut self) -> Option<WriteJob> {
-        while let Some(hash) = self.leaving.pop_front() {
-            let Some(block) = self.departing.get(&hash).cloned() else { continue };
-            let (place, gone) = match self.disk.take(hash, &self.sketch) {
-                Taken::Free(place) => (place, None),
-                Taken::Instead(place, gone) => {
+        while let Some(hash) = self.write_queue.pop_front() {
+            let Some(block) = self.pending_writes.get(&hash).cloned() else { continue };
+            let (slot, evicted) = match self.disk.allocate(hash, &self.sketch) {
+                SlotAllocation::Free(slot) => (slot, None),
+                SlotAllocation::Replaced(slot, evicted) => {
                     self.stats.disk.evicted += 1;
-                    self.note_removed(Tier::Disk, gone);
-                    (place, Some(gone))
+                    self.emit_removed(Tier::Disk, evicted);
+                    (slot, Some(evicted))
                 }
-                Taken::Refused => {
-                    self.stats.disk.refused += 1;
-                    self.departing.remove(&hash);
+                SlotAllocation::Rejected => {
+                    self.stats.disk.rejected += 1;
+                    self.pending_writes.remove(&hash);
                     continue;
                 }
             };
-            return Some(WriteJob { block, place, gone });
+            return Some(WriteJob { block, slot, evicted });
         }
         None
     }
 
-    /// A write has ended, with the block's checksum or without; the lines of it for the index.
-    pub(super) fn write_done(&mut self, job: &WriteJob, now: Duration, written: Option<u64>) -> Vec<Line> {
+    /// Completes a write and returns its index records. `written` is the checksum, or `None` on
+    /// failure.
+    pub(super) fn complete_write(&mut self, job: &WriteJob, now: Duration, written: Option<u64>) -> Vec<IndexRecord> {
         let (hash, parent) = (job.block.hash, job.block.parent);
-        self.departing.remove(&hash);
-        let mut lines: Vec<Line> = job.gone.map(Line::Remove).into_iter().collect();
+        self.pending_writes.remove(&hash);
+        let mut records: Vec<IndexRecord> = job.evicted.map(IndexRecord::Remove).into_iter().collect();
         match written {
-            Some(tag) if self.disk.stored(job.place, parent, tag) => {
+            Some(checksum) if self.disk.commit_write(job.slot, parent, checksum) => {
                 self.stats.disk.stored += 1;
-                self.note_stored(Tier::Disk, parent, hash);
-                lines.push(Line::Put(hash, Stored { place: job.place, parent, tag }));
+                self.emit_stored(Tier::Disk, parent, hash);
+                records.push(IndexRecord::Put(hash, SlotEntry { slot: job.slot, parent, checksum }));
             }
             Some(_) => {}
             None => {
-                self.disk.abandon(job.place);
-                self.paused_until = now + WRITE_PAUSE;
-                self.unwritten();
+                self.disk.abort_write(job.slot);
+                self.paused_until = now + WRITE_ERROR_BACKOFF;
+                self.record_write_error();
             }
         }
-        lines
+        records
     }
 
-    /// Something could not be written.
-    pub(super) fn unwritten(&mut self) {
-        self.stats.disk.unwritten += 1;
+    pub(super) fn record_write_error(&mut self) {
+        self.stats.disk.write_errors += 1;
     }
 
-    // What is told.
+    // Inventory, events and statistics.
 
-    /// What lies on disk, for an index that is written anew.
-    pub(super) fn on_disk(&self) -> Vec<(BlockHash, Stored)> {
+    pub(super) fn disk_entries(&self) -> Vec<(BlockHash, SlotEntry)> {
         self.disk.iter().collect()
     }
 
-    /// How many blocks lie on disk.
     pub(super) fn disk_len(&self) -> usize {
         self.disk.len()
     }
 
-    /// (block before it, block) on each tier, in no order.
     pub(super) fn inventory(&self) -> Vec<TierInventory> {
-        let list = |shelf: &Shelf| shelf.iter().map(|(hash, stored)| (stored.parent, hash)).collect();
+        let list = |slots: &TierSlots| slots.iter().map(|(hash, entry)| (entry.parent, hash)).collect();
         vec![(Tier::Host, list(&self.host)), (Tier::Disk, list(&self.disk))]
     }
 
-    /// Forgets everything that nobody reads or writes right now; the lines of it for the index.
-    pub(super) fn clear(&mut self) -> Vec<Line> {
-        self.leaving.clear();
-        self.memory.clear();
-        let hosts: Vec<BlockHash> = self.host.iter().map(|(hash, _)| hash).collect();
-        for hash in hosts {
+    /// Removes all blocks and queued writes. Returns the index records to append.
+    pub(super) fn clear(&mut self) -> Vec<IndexRecord> {
+        self.write_queue.clear();
+        self.host_blocks.clear();
+        let host_hashes: Vec<BlockHash> = self.host.iter().map(|(hash, _)| hash).collect();
+        for hash in host_hashes {
             self.host.remove(hash);
         }
-        let disks: Vec<BlockHash> = self.disk.iter().map(|(hash, _)| hash).collect();
-        for hash in &disks {
+        let disk_hashes: Vec<BlockHash> = self.disk.iter().map(|(hash, _)| hash).collect();
+        for hash in &disk_hashes {
             self.disk.remove(*hash);
         }
-        self.departing.clear();
+        self.pending_writes.clear();
         self.events.clear();
         for tier in [Tier::Host, Tier::Disk] {
-            self.events.push(KvEvent::ClearedBelow { tier });
+            self.events.push(KvEvent::OffloadCleared { tier });
         }
-        disks.into_iter().map(Line::Remove).collect()
+        disk_hashes.into_iter().map(IndexRecord::Remove).collect()
     }
 
     pub(super) fn take_events(&mut self) -> Vec<KvEvent> {
         std::mem::take(&mut self.events)
     }
 
-    pub(super) fn stats(&self, now: Duration) -> TierStats {
-        let load = |load: TierLoad, shelf: &Shelf, tier| TierLoad {
-            block_ms: self.forecast.block_ms(tier, self.shape.block_bytes),
-            blocks: shelf.len() as u64,
-            blocks_max: u64::from(shelf.places_max()),
-            bytes_per_second: self.forecast.bytes_per_second(tier),
-            ..load
+    pub(super) fn stats(&self, now: Duration) -> OffloadStats {
+        let usage = |usage: TierUsage, slots: &TierSlots, tier| TierUsage {
+            block_ms: self.cost_model.block_ms(tier, self.spec.block_bytes),
+            blocks: slots.len() as u64,
+            max_blocks: u64::from(slots.capacity()),
+            bytes_per_second: self.cost_model.bytes_per_second(tier),
+            ..usage
         };
-        TierStats {
-            reading: (self.reads.len() + self.under_way.len()) as u64,
-            leaving: self.departing.len() as u64,
-            compute_ms: self.forecast.compute_ms(),
-            disk_wait_ms: self.forecast.disk_wait_ms(self.shape.block_bytes, self.reads.len(), self.stuck(now)),
-            host: load(self.stats.host, &self.host, Tier::Host),
-            disk: load(self.stats.disk, &self.disk, Tier::Disk),
+        OffloadStats {
+            pending_reads: (self.read_queue.len() + self.inflight_reads.len()) as u64,
+            pending_writes: self.pending_writes.len() as u64,
+            compute_ms: self.cost_model.compute_ms(),
+            disk_wait_ms: self.cost_model.disk_wait_ms(self.spec.block_bytes, self.read_queue.len(), self.oldest_read_age(now)),
+            host: usage(self.stats.host, &self.host, Tier::Host),
+            disk: usage(self.stats.disk, &self.disk, Tier::Disk),
             ..self.stats
         }
     }
 
-    /// Conservation: the shelves are whole, the host's memory holds what its shelf lists, nothing waits for nothing.
-    pub(super) fn check(&self) -> Result<(), String> {
-        self.host.check()?;
-        self.disk.check()?;
-        let held = self.memory.iter().flatten().count();
-        if held != self.host.len() {
-            return Err(format!("{held} blocks in memory, {} listed", self.host.len()));
+    /// Verifies that slot tables, host blocks and queues agree and that no slot has leaked.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        self.host.check_invariants()?;
+        self.disk.check_invariants()?;
+        let in_memory = self.host_blocks.iter().flatten().count();
+        if in_memory != self.host.len() {
+            return Err(format!("{in_memory} blocks in memory, {} listed", self.host.len()));
         }
-        if self.leaving.len() > self.departing.len() || self.leaving.len() > self.leaving_max {
-            return Err(format!("{} leave, {} depart", self.leaving.len(), self.departing.len()));
+        if self.write_queue.len() > self.pending_writes.len() || self.write_queue.len() > self.max_queued_writes {
+            return Err(format!("write queue has {} blocks with {} writes pending", self.write_queue.len(), self.pending_writes.len()));
         }
-        let idle = self.reads.is_empty() && self.under_way.is_empty() && self.departing.is_empty();
-        if idle && self.host.busy() + self.disk.busy() > 0 {
-            return Err(format!("at rest {} places are busy", self.host.busy() + self.disk.busy()));
+        let idle = self.read_queue.is_empty() && self.inflight_reads.is_empty() && self.pending_writes.is_empty();
+        if idle && self.host.num_busy() + self.disk.num_busy() > 0 {
+            return Err(format!("{} slots are busy with no I/O pending", self.host.num_busy() + self.disk.num_busy()));
         }
         Ok(())
     }
 
-    fn load(&mut self, tier: Tier) -> &mut TierLoad {
+    fn usage_mut(&mut self, tier: Tier) -> &mut TierUsage {
         if tier == Tier::Disk { &mut self.stats.disk } else { &mut self.stats.host }
     }
 
-    fn note_stored(&mut self, tier: Tier, parent: Option<BlockHash>, hash: BlockHash) {
+    fn emit_stored(&mut self, tier: Tier, parent: Option<BlockHash>, hash: BlockHash) {
         match self.events.last_mut() {
-            Some(KvEvent::StoredBelow { tier: last, blocks, .. })
+            Some(KvEvent::OffloadStored { tier: last, blocks, .. })
                 if *last == tier && parent.is_some() && blocks.last().copied() == parent =>
             {
                 blocks.push(hash);
             }
-            _ => self.events.push(KvEvent::StoredBelow { tier, parent, blocks: vec![hash] }),
+            _ => self.events.push(KvEvent::OffloadStored { tier, parent, blocks: vec![hash] }),
         }
     }
 
-    fn note_removed(&mut self, tier: Tier, hash: BlockHash) {
+    fn emit_removed(&mut self, tier: Tier, hash: BlockHash) {
         match self.events.last_mut() {
-            Some(KvEvent::RemovedBelow { tier: last, blocks }) if *last == tier => blocks.push(hash),
-            _ => self.events.push(KvEvent::RemovedBelow { tier, blocks: vec![hash] }),
+            Some(KvEvent::OffloadRemoved { tier: last, blocks }) if *last == tier => blocks.push(hash),
+            _ => self.events.push(KvEvent::OffloadRemoved { tier, blocks: vec![hash] }),
         }
     }
 }

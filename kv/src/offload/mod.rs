@@ -1,13 +1,11 @@
-//! Tiers below the device: blocks that leave the engine's pool go to the host's memory and to disk, and come back when
-//! that is predicted to be sooner than computing them.
+//! KV cache offloading to host memory and disk.
 //!
-//! Called by an engine between its steps through [`Tiers`]; nothing in it waits except [`Tiers::arrived`] with a time given
-//! and [`Tiers::close`]. [`book`] decides, with [`shelf`] (which block lies where), [`sketch`] (what is asked for often) and
-//! [`forecast`] (what pays); [`store`] and [`disk`] act.
-//! Never: gives out a block that is not, bit by bit, the one that was stored; a fault of any kind is a miss and a counter.
-//! Bounds: the bytes paid for on each tier, and [`LEAVING_BYTES`] on their way to disk.
+//! Blocks evicted from the device are offloaded, then onboarded when that is predicted to be faster
+//! than recomputing them. Engines call [`OffloadStore`] between steps, and background threads do
+//! the block I/O. Any read error or corruption is counted and treated as a cache miss.
 //!
-//! Tiers are inclusive: a block that comes back stays below, so that it need not be written again when it leaves.
+//! Tiers are inclusive: an onboarded block keeps its offloaded copy, so evicting it again needs no
+//! write. Usage is bounded by each tier's capacity plus [`MAX_WRITE_QUEUE_BYTES`] queued for disk.
 
 mod manager;
 mod disk;
@@ -29,149 +27,149 @@ use serde::Serialize;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 
-pub use manager::LEAVING_BYTES;
+pub use manager::MAX_WRITE_QUEUE_BYTES;
 pub use disk::BlockFile;
 pub use disk::DiskError;
-pub use cost_model::Worth;
-pub use aligned_buffer::PAGE;
-pub use aligned_buffer::PageBuffer;
-pub use reader::Reading;
+pub use cost_model::FetchPlan;
+pub use aligned_buffer::DIRECT_IO_ALIGN;
+pub use aligned_buffer::AlignedBuffer;
+pub use reader::BlockReadStream;
 pub use reader::TierReader;
-pub use store::Tiers;
+pub use store::OffloadStore;
 
 use crate::hash::HashSeed;
 use crate::tier::Tier;
 
-/// What the blocks of a store are; two stores of different shapes share nothing.
+/// Block format of a store. Stores with different specs cannot share blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TierShape {
-    /// Bytes of keys and values of one block.
+pub struct OffloadBlockSpec {
+    /// KV bytes per block.
     pub block_bytes: usize,
-    /// Tokens of one block.
-    pub block_tokens: usize,
-    /// Digest of their layout.
+    /// Tokens per block.
+    pub block_size: usize,
+    /// Digest of the KV layout.
     pub layout_digest: u64,
     /// Seed of the model's hashes.
     pub seed: HashSeed,
 }
 
-/// Which tiers an engine has.
+/// Configuration of an engine's offload tiers.
 #[derive(Debug, Clone, Default)]
-pub struct TierOptions {
-    /// Bytes of the host's memory; 0 for none.
+pub struct OffloadOptions {
+    /// Capacity of the host memory tier; 0 disables it.
     pub host_bytes: u64,
-    /// A disk tier.
+    /// The disk tier, if enabled.
     pub disk: Option<DiskOptions>,
 }
 
-impl TierOptions {
-    /// No tier at all.
+impl OffloadOptions {
+    /// Returns whether no tier is configured.
     #[must_use]
-    pub fn is_none(&self) -> bool {
+    pub fn is_disabled(&self) -> bool {
         self.host_bytes == 0 && self.disk.is_none()
     }
 }
 
-/// A disk tier.
+/// Configuration of the disk tier.
 #[derive(Debug, Clone)]
 pub struct DiskOptions {
-    /// A folder of its own, which is made when it is not there.
-    pub folder: PathBuf,
-    /// Bytes of blocks in it.
+    /// Directory for this tier's exclusive use, created if missing.
+    pub dir: PathBuf,
+    /// Maximum size of the block file.
     pub bytes: u64,
-    /// Stands in for the file of blocks, in tests.
+    /// Replaces the block file in tests.
     pub file: Option<Arc<dyn BlockFile>>,
 }
 
-/// A block below the device.
+/// A KV block on an offload tier.
 #[derive(Debug, PartialEq, Eq)]
-pub struct TierBlock {
-    /// Its hash.
+pub struct OffloadedBlock {
+    /// Chained block hash.
     pub hash: BlockHash,
-    /// The block before it, `None` for a first block.
+    /// Parent hash; `None` for a root block.
     pub parent: Option<BlockHash>,
-    /// Its tokens, compared before use.
+    /// Token IDs, verified before the block is reused.
     pub tokens: Box<[TokenId]>,
     /// Keys and values.
-    pub bytes: PageBuffer,
+    pub bytes: AlignedBuffer,
 }
 
-/// What lies on one tier: (block before it, block), in no order.
+/// A tier and its blocks as unordered `(parent, hash)` pairs.
 pub type TierInventory = (Tier, Vec<(Option<BlockHash>, BlockHash)>);
 
-/// Names one request for blocks; the caller never uses one twice.
+/// Identifies one fetch. Callers must not reuse IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct FetchId(pub u64);
 
-/// A block that was asked for, or the news that it will not come.
+/// The outcome of fetching one block.
 #[derive(Debug)]
-pub struct Arrival {
-    /// Who asked.
-    pub ticket: Ticket,
-    /// Its number in the chain that was asked for.
+pub struct FetchResult {
+    /// The fetch that requested the block.
+    pub fetch_id: FetchId,
+    /// Position in the requested chain.
     pub index: usize,
-    /// Where it was.
+    /// Source tier.
     pub tier: Tier,
-    /// `None` when it is gone or could not be read whole.
-    pub block: Option<Arc<TierBlock>>,
+    /// `None` if the block was evicted, unreadable or corrupt.
+    pub block: Option<Arc<OffloadedBlock>>,
 }
 
-/// One tier in numbers; counters rise from the start of the engine.
+/// Statistics of one tier. Counters are cumulative since the engine started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct TierLoad {
-    /// Blocks there now.
+pub struct TierUsage {
+    /// Blocks currently stored.
     pub blocks: u64,
-    /// Blocks that fit.
-    pub blocks_max: u64,
-    /// Blocks written to it.
+    /// Capacity in blocks.
+    pub max_blocks: u64,
+    /// Blocks written.
     pub stored: u64,
-    /// Blocks that went back to the device, or to another worker.
+    /// Blocks onboarded or sent to another worker.
     pub fetched: u64,
-    /// Blocks that made room for others.
+    /// Blocks evicted.
     pub evicted: u64,
-    /// Blocks not taken, because what would have had to go is asked for more often.
-    pub refused: u64,
-    /// Blocks not taken, because too many were on their way or the last write had failed.
+    /// Blocks rejected by TinyLFU admission.
+    pub rejected: u64,
+    /// Blocks dropped because the write queue was full or a write recently failed.
     pub dropped: u64,
     /// Blocks that could not be read.
-    pub unreadable: u64,
-    /// Blocks whose bytes were not those that had been written.
+    pub read_errors: u64,
+    /// Blocks that failed checksum verification.
     pub corrupt: u64,
-    /// Blocks, or lines of the index, that could not be written.
-    pub unwritten: u64,
-    /// Bytes a second to the device as measured lately; 0 when none came yet.
+    /// Failed block or index writes.
+    pub write_errors: u64,
+    /// Recent read throughput; 0 until measured.
     pub bytes_per_second: f64,
-    /// Milliseconds that one block is expected to take to the device: as measured, or a guess before the first one came.
+    /// Expected time to onboard one block. Uses a default until measured.
     pub block_ms: f64,
 }
 
-/// The tiers of an engine in numbers.
+/// Offloading statistics of one engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct TierStats {
-    /// Bytes of one block.
+pub struct OffloadStats {
+    /// KV bytes per block.
     pub block_bytes: u64,
-    /// Blocks of prompts that were not on the device and were looked for below.
-    pub asked: u64,
-    /// Those of them that lay below.
-    pub found: u64,
-    /// Those of them that were fetched in time.
+    /// Prompt blocks looked up after a device cache miss.
+    pub lookups: u64,
+    /// Lookups found on an offload tier.
+    pub hits: u64,
+    /// Blocks fetched before their deadline.
     pub fetched: u64,
-    /// Of those found, left where they were because they are computed sooner.
-    pub slower: u64,
-    /// Of those found, left because the disk does not answer.
-    pub stalled: u64,
-    /// Requests that stopped waiting and computed.
-    pub late: u64,
-    /// Blocks being read for requests.
-    pub reading: u64,
-    /// Blocks on their way to disk.
-    pub leaving: u64,
-    /// Milliseconds that the engine takes to compute one prompt token, as measured; 0 when it was not.
+    /// Hits skipped because recomputing was predicted to be faster.
+    pub skipped_slow: u64,
+    /// Hits skipped because the disk was unresponsive.
+    pub skipped_stalled: u64,
+    /// Requests that timed out and fell back to recomputing.
+    pub timeouts: u64,
+    /// Disk reads queued or in flight.
+    pub pending_reads: u64,
+    /// Disk writes queued or in flight.
+    pub pending_writes: u64,
+    /// Prefill time per token; 0 until measured.
     pub compute_ms: f64,
-    /// Milliseconds until the first block of a new request would come from disk.
+    /// Expected queueing delay of a new disk read.
     pub disk_wait_ms: f64,
-    /// The host's memory.
-    pub host: TierLoad,
-    /// The disk.
-    pub disk: TierLoad,
+    /// Host memory tier.
+    pub host: TierUsage,
+    /// Disk tier.
+    pub disk: TierUsage,
 }

@@ -1,8 +1,7 @@
-//! Reads blocks of the tiers for somebody beside the engine, on any thread: another worker that takes them.
+//! Reads offloaded blocks from outside the engine thread, for transfer to other workers.
 //!
-//! Called by whoever lends blocks. Calls the book under its lock, for microseconds; the disk is read by the tiers' own threads.
-//! Never: takes an arrival of the engine's, keeps more than [`AHEAD`] blocks that nobody has asked for yet, waits beyond the time it
-//! was given. If the tiers end, or a block is gone, unreadable or not the one that was stored, nothing more comes.
+//! Each stream has its own result channel, a deadline and bounded read-ahead. It ends at the first
+//! missing or corrupt block, or when the store shuts down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,117 +11,115 @@ use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-use super::Arrival;
-use super::Ticket;
-use super::TierBlock;
-use super::store::GUESTS;
-use super::store::Shared;
+use super::FetchResult;
+use super::FetchId;
+use super::OffloadedBlock;
+use super::store::STREAM_ID_BIT;
+use super::store::SharedStore;
 use crate::tier::Tier;
 
-/// Blocks that are read ahead of the one that is waited for.
-const AHEAD: usize = 8;
+const READ_AHEAD_BLOCKS: usize = 8;
 
-/// The tiers of an engine, for other threads than the engine's.
+/// A thread-safe read handle to an engine's offload tiers.
 #[derive(Debug, Clone)]
 pub struct TierReader {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
 }
 
 impl TierReader {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<SharedStore>) -> Self {
         Self { shared }
     }
 
-    /// Begins to read the leading blocks of a chain that lie on the tiers, for at most `limit`. Whether that is worth it was decided
-    /// by whoever asks; what lies on a disk that does not answer is left out. `None` when nothing is left.
+    /// Opens a stream over the offloaded prefix of `chain`, bypassing the cost model. Blocks on a
+    /// stalled disk are excluded. Returns `None` if no block is available.
     #[must_use]
-    pub fn read(&self, chain: &[BlockHash], limit: Duration) -> Option<Reading> {
-        let now = self.shared.began.elapsed();
-        let (sender, arrivals) = channel();
+    pub fn read(&self, chain: &[BlockHash], timeout: Duration) -> Option<BlockReadStream> {
+        let now = self.shared.opened_at.elapsed();
+        let (sender, results) = channel();
         let mut state = self.shared.lock();
-        let blocks = state.book.lendable(chain, now);
+        let blocks = state.manager.readable_prefix_len(chain, now);
         if blocks == 0 || state.stop {
             return None;
         }
-        state.book.note(&chain[..blocks]);
-        state.guest_numbers += 1;
-        let ticket = Ticket(GUESTS | state.guest_numbers);
-        state.guests.insert(ticket, sender);
+        state.manager.record_access(&chain[..blocks]);
+        state.last_stream_id += 1;
+        let fetch_id = FetchId(STREAM_ID_BIT | state.last_stream_id);
+        state.streams.insert(fetch_id, sender);
         drop(state);
-        Some(Reading {
+        Some(BlockReadStream {
             shared: Arc::clone(&self.shared),
-            ticket,
+            fetch_id,
             chain: chain[..blocks].into(),
-            arrivals,
-            came: BTreeMap::new(),
-            asked: 0,
-            given: Vec::new(),
-            until: now + limit,
+            results,
+            reorder_buffer: BTreeMap::new(),
+            requested: 0,
+            delivered_tiers: Vec::new(),
+            deadline: now + timeout,
         })
     }
 }
 
-/// Blocks on their way, in the order of their chain. Dropping it ends the reading.
+/// A blocking stream of offloaded blocks in chain order. Dropping it cancels queued reads.
 #[derive(Debug)]
-pub struct Reading {
-    shared: Arc<Shared>,
-    ticket: Ticket,
+pub struct BlockReadStream {
+    shared: Arc<SharedStore>,
+    fetch_id: FetchId,
     chain: Box<[BlockHash]>,
-    arrivals: Receiver<Arrival>,
-    /// Came before those before them did.
-    came: BTreeMap<usize, Arrival>,
-    asked: usize,
-    /// Where the blocks were that were given out.
-    given: Vec<Tier>,
-    until: Duration,
+    results: Receiver<FetchResult>,
+    reorder_buffer: BTreeMap<usize, FetchResult>,
+    requested: usize,
+    /// Source tier of each block returned so far.
+    delivered_tiers: Vec<Tier>,
+    deadline: Duration,
 }
 
-impl Reading {
-    /// Blocks that are expected.
+impl BlockReadStream {
+    /// Returns the total number of blocks expected.
     #[must_use]
-    pub fn blocks(&self) -> usize {
+    pub fn num_blocks(&self) -> usize {
         self.chain.len()
     }
 
-    /// The next block and where it was; waits for it. `None` when no more come.
-    pub fn next_block(&mut self) -> Option<(Tier, Arc<TierBlock>)> {
-        let at = self.given.len();
-        self.ask(at + AHEAD);
-        while !self.came.contains_key(&at) && at < self.chain.len() {
-            let left = self.until.saturating_sub(self.shared.began.elapsed());
-            let arrival = self.arrivals.recv_timeout(left).ok()?;
-            self.came.insert(arrival.index, arrival);
+    /// Waits for the next block and its source tier. Returns `None` at the end, on error or on
+    /// timeout.
+    pub fn next_block(&mut self) -> Option<(Tier, Arc<OffloadedBlock>)> {
+        let index = self.delivered_tiers.len();
+        self.request_up_to(index + READ_AHEAD_BLOCKS);
+        while !self.reorder_buffer.contains_key(&index) && index < self.chain.len() {
+            let remaining = self.deadline.saturating_sub(self.shared.opened_at.elapsed());
+            let result = self.results.recv_timeout(remaining).ok()?;
+            self.reorder_buffer.insert(result.index, result);
         }
-        let Arrival { tier, block, .. } = self.came.remove(&at)?;
+        let FetchResult { tier, block, .. } = self.reorder_buffer.remove(&index)?;
         let block = block?;
-        self.given.push(tier);
+        self.delivered_tiers.push(tier);
         Some((tier, block))
     }
 
-    /// Whether the next block is here already.
-    pub fn is_here(&mut self) -> bool {
-        self.came.extend(self.arrivals.try_iter().map(|arrival| (arrival.index, arrival)));
-        self.came.contains_key(&self.given.len())
+    /// Returns whether the next result is available without blocking.
+    pub fn is_next_ready(&mut self) -> bool {
+        self.reorder_buffer.extend(self.results.try_iter().map(|result| (result.index, result)));
+        self.reorder_buffer.contains_key(&self.delivered_tiers.len())
     }
 
-    /// Asks for all blocks before `end` that were not asked for.
-    fn ask(&mut self, end: usize) {
+    fn request_up_to(&mut self, end: usize) {
         let end = end.min(self.chain.len());
-        if self.asked >= end {
+        if self.requested >= end {
             return;
         }
-        let here = self.shared.lock().book.fetch(self.ticket, self.asked, &self.chain[self.asked..end]);
-        self.asked = end;
-        self.came.extend(here.into_iter().map(|arrival| (arrival.index, arrival)));
-        self.shared.to_read.notify_all();
+        let ready = self.shared.lock().manager.fetch(self.fetch_id, self.requested, &self.chain[self.requested..end]);
+        self.requested = end;
+        self.reorder_buffer.extend(ready.into_iter().map(|result| (result.index, result)));
+        self.shared.read_ready.notify_all();
     }
 }
 
-impl Drop for Reading {
+impl Drop for BlockReadStream {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
-        state.guests.remove(&self.ticket);
-        state.book.forget(self.ticket);
-        self.given.iter().for_each(|tier| state.book.fetched(*tier));
+        state.streams.remove(&self.fetch_id);
+        state.manager.cancel_fetch(self.fetch_id);
+        self.delivered_tiers.iter().for_each(|tier| state.manager.record_fetched(*tier));
     }
 }

@@ -1,10 +1,7 @@
-//! The tiers at work: one book under a lock, threads that read and write the disk, a clock.
+//! Runs the offload manager behind a mutex, with [`READER_THREADS`] disk readers and one writer.
 //!
-//! Owned by an engine and called by its thread; calls the book, the disk. Every call but [`Tiers::arrived`] and
-//! [`Tiers::close`] holds the lock for microseconds and waits for no disk.
-//! Never: joins a thread that hangs in a read; what it still reads reaches nobody.
-//! Bounds: [`READERS`] reads and one write at a time.
-//! If a thread dies: its block never arrives, the request's deadline passes and it computes.
+//! The mutex is never held during I/O, and threads are never joined, so a hung read cannot block
+//! the engine. If a thread hangs or dies, the affected request times out and recomputes its blocks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,111 +18,115 @@ use std::time::Instant;
 
 use starling_ids::BlockHash;
 
-use super::Arrival;
+use super::FetchResult;
 use super::DiskError;
-use super::Ticket;
-use super::TierBlock;
+use super::FetchId;
+use super::OffloadedBlock;
 use super::TierInventory;
-use super::TierOptions;
-use super::TierShape;
-use super::TierStats;
-use super::manager::Book;
-use super::manager::ReadFault;
+use super::OffloadOptions;
+use super::OffloadBlockSpec;
+use super::OffloadStats;
+use super::manager::OffloadManager;
+use super::manager::ReadError;
 use super::manager::WriteJob;
-use super::disk::Disk;
-use super::cost_model::Worth;
-use super::aligned_buffer::PageBuffer;
+use super::disk::DiskTier;
+use super::cost_model::FetchPlan;
+use super::aligned_buffer::AlignedBuffer;
 use super::reader::TierReader;
-use super::disk_format::Line;
-use super::disk_format::read_block;
-use super::disk_format::write_block;
-use super::tier_slots::Shelf;
+use super::disk_format::IndexRecord;
+use super::disk_format::decode_block;
+use super::disk_format::encode_block;
+use super::tier_slots::TierSlots;
 use crate::events::KvEvent;
 use crate::tier::Tier;
 
-/// Reads at a time. One alone leaves a disk idle between two of them.
-const READERS: usize = 4;
+/// A single reader would leave the disk idle between reads.
+const READER_THREADS: usize = 4;
 
-/// How long a dropped store waits for its threads, which hold its folder.
-const DROP_WAIT: Duration = Duration::from_millis(500);
+/// How long `drop` waits for the I/O threads, which keep the directory locked.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Tickets of readers beside the engine have this bit, those of the engine have not.
-pub(super) const GUESTS: u64 = 1 << 63;
+/// Distinguishes fetch IDs of [`TierReader`] streams from the engine's.
+pub(super) const STREAM_ID_BIT: u64 = 1 << 63;
 
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) book: Book,
-    /// The threads are to end.
+pub(super) struct StoreState {
+    pub(super) manager: OffloadManager,
     pub(super) stop: bool,
     threads: usize,
     thread_panicked: bool,
-    /// Where blocks go that others than the engine asked for.
-    pub(super) guests: HashMap<Ticket, Sender<Arrival>>,
-    pub(super) guest_numbers: u64,
+    /// Result channels of open [`TierReader`] streams.
+    pub(super) streams: HashMap<FetchId, Sender<FetchResult>>,
+    pub(super) last_stream_id: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
-    shape: TierShape,
-    pub(super) began: Instant,
-    state: Mutex<State>,
-    /// There is something to read, or the end.
-    pub(super) to_read: Condvar,
-    /// There is something to write, or the end.
-    to_write: Condvar,
-    /// Something was written, or a thread has ended.
+pub(super) struct SharedStore {
+    spec: OffloadBlockSpec,
+    pub(super) opened_at: Instant,
+    state: Mutex<StoreState>,
+    /// Signaled when a read is queued and on shutdown.
+    pub(super) read_ready: Condvar,
+    /// Signaled when a write is queued and on shutdown.
+    write_ready: Condvar,
+    /// Signaled when a write completes or a thread exits.
     progress: Condvar,
-    disk: Option<Disk>,
+    disk: Option<DiskTier>,
 }
 
-/// The tiers below one engine's device.
+/// The host memory and disk tiers of one engine.
 #[derive(Debug)]
-pub struct Tiers {
-    shared: Arc<Shared>,
-    arrivals: Receiver<Arrival>,
-    /// Of blocks that need no read.
-    here: Sender<Arrival>,
+pub struct OffloadStore {
+    shared: Arc<SharedStore>,
+    results: Receiver<FetchResult>,
+    result_tx: Sender<FetchResult>,
 }
 
-impl Tiers {
-    /// Opens the tiers; `None` when there is none. What a disk kept from an earlier life is there again.
-    pub fn open(options: &TierOptions, shape: TierShape) -> Result<Option<Self>, DiskError> {
-        if options.is_none() {
+impl OffloadStore {
+    /// Opens the store and recovers blocks persisted on disk. Returns `None` if offloading is
+    /// disabled.
+    pub fn open(options: &OffloadOptions, spec: OffloadBlockSpec) -> Result<Option<Self>, DiskError> {
+        if options.is_disabled() {
             return Ok(None);
         }
-        let mut shelf = Shelf::new(0);
+        let mut disk_slots = TierSlots::new(0);
         let mut disk = None;
-        if let Some(asked) = &options.disk {
-            let (opened, places, found) = Disk::open(&asked.folder, asked.bytes, &shape, asked.file.clone())?;
-            shelf = Shelf::restored(places, &found.kept);
-            let (folder, kept, broken) = (asked.folder.display(), found.kept.len(), found.broken);
-            tracing::info!(%folder, places, kept, broken, "disk tier opened");
+        if let Some(disk_options) = &options.disk {
+            let (opened, num_slots, recovered) = DiskTier::open(&disk_options.dir, disk_options.bytes, &spec, disk_options.file.clone())?;
+            disk_slots = TierSlots::from_entries(num_slots, &recovered.entries);
+            tracing::info!(
+                dir = %disk_options.dir.display(),
+                slots = num_slots,
+                recovered_blocks = recovered.entries.len(),
+                corrupt_records = recovered.corrupt_records,
+                "disk tier opened"
+            );
             disk = Some(opened);
         }
         let has_disk = disk.is_some();
-        let book = Book::new(shape, options.host_bytes, shelf);
+        let manager = OffloadManager::new(spec, options.host_bytes, disk_slots);
         let state =
-            State { book, stop: false, threads: 0, thread_panicked: false, guests: HashMap::new(), guest_numbers: 0 };
-        let shared = Arc::new(Shared {
-            shape,
-            began: Instant::now(),
+            StoreState { manager, stop: false, threads: 0, thread_panicked: false, streams: HashMap::new(), last_stream_id: 0 };
+        let shared = Arc::new(SharedStore {
+            spec,
+            opened_at: Instant::now(),
             state: Mutex::new(state),
-            to_read: Condvar::new(),
-            to_write: Condvar::new(),
+            read_ready: Condvar::new(),
+            write_ready: Condvar::new(),
             progress: Condvar::new(),
             disk,
         });
-        let (sender, arrivals) = channel();
-        let tiers = Self { shared, arrivals, here: sender };
+        let (sender, results) = channel();
+        let store = Self { shared, results, result_tx: sender };
         if has_disk {
-            tiers.start_threads();
+            store.start_threads();
         }
-        Ok(Some(tiers))
+        Ok(Some(store))
     }
 
-    /// A system that gives no thread gives a disk tier that finds nothing in time, which is a slow disk like any other.
+    /// A spawn failure is only logged: fetches then time out, as with a slow disk.
     fn start_threads(&self) {
-        let start = |name: String, run: Box<dyn FnOnce(&Shared) + Send>| {
+        let start = |name: String, run: Box<dyn FnOnce(&SharedStore) + Send>| {
             let shared = Arc::clone(&self.shared);
             shared.lock().threads += 1;
             let guarded = move || {
@@ -133,131 +134,132 @@ impl Tiers {
                 run(&guard.0);
             };
             if let Err(error) = thread::Builder::new().name(name).spawn(guarded) {
-                tracing::error!(%error, "a thread of the disk tier did not start");
+                tracing::error!(%error, "failed to spawn disk tier I/O thread");
             }
         };
-        for number in 0..READERS {
-            let arrivals = self.here.clone();
-            start(format!("kv-read-{number}"), Box::new(move |shared| read_loop(shared, &arrivals)));
+        for index in 0..READER_THREADS {
+            let results = self.result_tx.clone();
+            start(format!("kv-read-{index}"), Box::new(move |shared| read_loop(shared, &results)));
         }
         start("kv-write".to_owned(), Box::new(write_loop));
     }
 
-    /// Time since it was opened; the clock of its deadlines.
+    /// Returns the time since the store was opened. All deadlines use this clock.
     #[must_use]
     pub fn now(&self) -> Duration {
-        self.shared.began.elapsed()
+        self.shared.opened_at.elapsed()
     }
 
-    /// A request came with this chain of hashes.
-    pub fn note(&self, chain: &[BlockHash]) {
-        self.shared.lock().book.note(chain);
+    /// Updates the frequency and recency of a request's blocks.
+    pub fn record_access(&self, chain: &[BlockHash]) {
+        self.shared.lock().manager.record_access(chain);
     }
 
-    /// The engine computed `tokens` prompt tokens in `took`.
-    pub fn computed(&self, tokens: usize, took: Duration) {
-        self.shared.lock().book.forecast.computed(tokens, took);
+    /// Feeds a prefill measurement to the cost model.
+    pub fn record_prefill(&self, tokens: usize, elapsed: Duration) {
+        self.shared.lock().manager.cost_model.record_prefill(tokens, elapsed);
     }
 
-    /// How many of a chain's leading blocks are here and come sooner than they are computed, and until when to wait.
+    /// Decides how many leading blocks of `chain` are faster to fetch than to recompute.
     #[must_use]
-    pub fn worth(&self, chain: &[BlockHash]) -> Option<Worth> {
+    pub fn plan_fetch(&self, chain: &[BlockHash]) -> Option<FetchPlan> {
         let now = self.now();
-        self.shared.lock().book.worth(chain, now)
+        self.shared.lock().manager.plan_fetch(chain, now)
     }
 
-    /// Begins to fetch blocks; each arrives once through [`Tiers::arrived`], or never when its disk hangs.
-    pub fn fetch(&self, ticket: Ticket, chain: &[BlockHash]) {
-        let here = self.shared.lock().book.fetch(ticket, 0, chain);
-        for arrival in here {
-            // The receiver is a field of this very struct.
-            self.here.send(arrival).ok();
+    /// Starts a fetch. Each block yields one result from [`Self::poll_results`], unless the disk
+    /// hangs.
+    pub fn fetch(&self, fetch_id: FetchId, chain: &[BlockHash]) {
+        let ready = self.shared.lock().manager.fetch(fetch_id, 0, chain);
+        for result in ready {
+            // Cannot fail, because `self` owns the receiver.
+            self.result_tx.send(result).ok();
         }
-        self.shared.to_read.notify_all();
+        self.shared.read_ready.notify_all();
     }
 
-    /// For those who read blocks beside the engine.
+    /// Returns a read handle for use on other threads.
     #[must_use]
     pub fn reader(&self) -> TierReader {
         TierReader::new(Arc::clone(&self.shared))
     }
 
-    /// Stops waiting for a ticket, in time or, with `late`, because its time is over. Blocks from the tiers `taken` are on the
-    /// device; one that still arrives is nobody's.
-    pub fn forget(&self, ticket: Ticket, late: bool, taken: &[Tier]) {
+    /// Ends a fetch and cancels its queued reads. `onboarded` lists the source tier of each block
+    /// copied to the device. The caller must ignore late results.
+    pub fn finish_fetch(&self, fetch_id: FetchId, timed_out: bool, onboarded: &[Tier]) {
         let mut state = self.shared.lock();
-        state.book.forget(ticket);
-        if late {
-            state.book.late();
+        state.manager.cancel_fetch(fetch_id);
+        if timed_out {
+            state.manager.record_timeout();
         }
-        taken.iter().for_each(|tier| state.book.fetched(*tier));
+        onboarded.iter().for_each(|tier| state.manager.record_fetched(*tier));
     }
 
-    /// What has arrived; waits up to `wait` for the first.
+    /// Returns all available fetch results, waiting up to `timeout` for the first.
     #[must_use]
-    pub fn arrived(&self, wait: Duration) -> Vec<Arrival> {
-        let first = if wait.is_zero() { None } else { self.arrivals.recv_timeout(wait).ok() };
-        first.into_iter().chain(self.arrivals.try_iter()).collect()
+    pub fn poll_results(&self, timeout: Duration) -> Vec<FetchResult> {
+        let first = if timeout.is_zero() { None } else { self.results.recv_timeout(timeout).ok() };
+        first.into_iter().chain(self.results.try_iter()).collect()
     }
 
-    /// The copy of a tier's block to the device took so long.
-    pub fn copied(&self, tier: Tier, took: Duration) {
+    /// Feeds the time of one host-to-device block copy to the cost model.
+    pub fn record_copy(&self, tier: Tier, elapsed: Duration) {
         if tier == Tier::Host {
             let now = self.now();
-            self.shared.lock().book.forecast.read(tier, self.shared.shape.block_bytes, took, now);
+            self.shared.lock().manager.cost_model.record_read(tier, self.shared.spec.block_bytes, elapsed, now);
         }
     }
 
-    /// Whether a block that leaves the device is to be handed to [`Tiers::offer`].
+    /// Returns whether a block evicted from the device should be passed to [`Self::offload`].
     #[must_use]
-    pub fn wants(&self, hash: BlockHash) -> bool {
+    pub fn should_offload(&self, hash: BlockHash) -> bool {
         let now = self.now();
-        self.shared.lock().book.wants(hash, now)
+        self.shared.lock().manager.should_offload(hash, now)
     }
 
-    /// Takes a block that leaves the device. One that finds no room is lost to the cache and counted.
-    pub fn offer(&self, block: TierBlock) {
+    /// Offloads a block without waiting. The block is dropped if no tier admits it.
+    pub fn offload(&self, block: OffloadedBlock) {
         let now = self.now();
-        self.shared.lock().book.offer(Arc::new(block), now);
-        self.shared.to_write.notify_one();
+        self.shared.lock().manager.offload(Arc::new(block), now);
+        self.shared.write_ready.notify_one();
     }
 
-    /// The same after waiting until `until` for room on the way to disk; `block` is asked for only when it is wanted. False
-    /// when there was no room in time.
-    pub fn offer_within(&self, hash: BlockHash, until: Duration, block: impl FnOnce() -> Option<TierBlock>) -> bool {
-        let room = self.shared.wait(until, |state| state.book.has_room());
-        if room
-            && self.wants(hash)
+    /// Like [`Self::offload`], but waits for write queue capacity and calls `block` only if needed.
+    /// Returns `false` if `deadline` passes first.
+    pub fn offload_blocking(&self, hash: BlockHash, deadline: Duration, block: impl FnOnce() -> Option<OffloadedBlock>) -> bool {
+        let has_capacity = self.shared.wait_until(deadline, |state| state.manager.has_write_capacity());
+        if has_capacity
+            && self.should_offload(hash)
             && let Some(block) = block()
         {
-            self.offer(block);
+            self.offload(block);
         }
-        room
+        has_capacity
     }
 
-    /// What changed on the tiers since the last call.
+    /// Drains the KV events emitted since the last call.
     #[must_use]
     pub fn take_events(&self) -> Vec<KvEvent> {
-        self.shared.lock().book.take_events()
+        self.shared.lock().manager.take_events()
     }
 
-    /// (block before it, block) on each tier, in no order.
+    /// Lists the blocks on each tier.
     #[must_use]
     pub fn inventory(&self) -> Vec<TierInventory> {
-        self.shared.lock().book.inventory()
+        self.shared.lock().manager.inventory()
     }
 
-    /// Forgets every block.
+    /// Removes all blocks.
     pub fn clear(&self) {
-        let lines = self.shared.lock().book.clear();
-        self.shared.log(&lines);
+        let records = self.shared.lock().manager.clear();
+        self.shared.append_to_index(&records);
     }
 
-    /// Numbers.
+    /// Returns a snapshot of the statistics.
     #[must_use]
-    pub fn stats(&self) -> TierStats {
+    pub fn stats(&self) -> OffloadStats {
         let now = self.now();
-        self.shared.lock().book.stats(now)
+        self.shared.lock().manager.stats(now)
     }
 
     /// Whether an I/O thread panicked or a panic poisoned the state. Failed tiers must be reopened.
@@ -266,54 +268,55 @@ impl Tiers {
         self.shared.state.lock().map_or(true, |state| state.thread_panicked)
     }
 
-    /// Conservation of places and bytes. For tests and debug assertions.
-    pub fn check(&self) -> Result<(), String> {
-        self.shared.lock().book.check()
+    /// Verifies slot accounting, for tests and debug assertions.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        self.shared.lock().manager.check_invariants()
     }
 
-    /// Writes what lies in memory alone to disk and ends, within `limit`. What is not written then is lost to the cache.
-    pub fn close(self, limit: Duration) {
+    /// Flushes host-only blocks to disk and shuts down. Blocks not written within `timeout` are
+    /// lost.
+    pub fn close(self, timeout: Duration) {
         let Some(disk) = &self.shared.disk else { return };
-        let until = self.now() + limit;
+        let deadline = self.now() + timeout;
         loop {
             let now = self.now();
-            let all = self.shared.lock().book.flush(now);
-            self.shared.to_write.notify_one();
-            if all || !self.shared.wait(until, |state| state.book.has_room()) {
+            let all_queued = self.shared.lock().manager.flush(now);
+            self.shared.write_ready.notify_one();
+            if all_queued || !self.shared.wait_until(deadline, |state| state.manager.has_write_capacity()) {
                 break;
             }
         }
-        if !self.shared.wait(until, |state| state.book.is_settled()) {
-            let left = self.stats().leaving;
-            tracing::warn!(left, "blocks were not written to disk in time");
+        if !self.shared.wait_until(deadline, |state| state.manager.is_flushed()) {
+            let pending = self.stats().pending_writes;
+            tracing::warn!(pending, "timed out flushing KV blocks to disk");
         }
         if let Err(error) = disk.sync() {
-            tracing::warn!(%error, "the disk tier's index is not safe from a power cut");
+            tracing::warn!(%error, "failed to sync disk tier index");
         }
     }
 }
 
-impl Drop for Tiers {
+impl Drop for OffloadStore {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         state.stop = true;
-        // Whoever still reads hears that nothing more comes.
-        state.guests.clear();
+        // Dropping the senders ends all open streams.
+        state.streams.clear();
         drop(state);
-        self.shared.to_read.notify_all();
-        self.shared.to_write.notify_all();
-        let until = self.now() + DROP_WAIT;
-        if !self.shared.wait(until, |state| state.threads == 0) {
-            tracing::warn!("the disk hangs; its threads are left to end by themselves");
+        self.shared.read_ready.notify_all();
+        self.shared.write_ready.notify_all();
+        let deadline = self.now() + SHUTDOWN_TIMEOUT;
+        if !self.shared.wait_until(deadline, |state| state.threads == 0) {
+            tracing::warn!("disk tier I/O threads did not stop in time; detaching them");
         } else if let Some(disk) = &self.shared.disk {
-            // A thread that has counted itself out may hold the folder for a moment longer.
-            disk.release();
+            // Unlock explicitly, because an exiting thread may briefly keep the lock file open.
+            disk.unlock();
         }
     }
 }
 
-/// Counts a thread out, however it ends.
-struct ThreadGuard(Arc<Shared>);
+/// Records a thread's exit, including by panic.
+struct ThreadGuard(Arc<SharedStore>);
 
 impl Drop for ThreadGuard {
     fn drop(&mut self) {
@@ -325,33 +328,32 @@ impl Drop for ThreadGuard {
     }
 }
 
-impl Shared {
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+impl SharedStore {
+    pub(super) fn lock(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a state; false when it did not come in time.
-    fn wait(&self, until: Duration, reached: impl Fn(&State) -> bool) -> bool {
-        let limit = until.saturating_sub(self.began.elapsed());
+    /// Returns `false` if `condition` does not hold by `deadline`.
+    fn wait_until(&self, deadline: Duration, condition: impl Fn(&StoreState) -> bool) -> bool {
+        let timeout = deadline.saturating_sub(self.opened_at.elapsed());
         let state = self.lock();
-        let waited = self.progress.wait_timeout_while(state, limit, |state| !reached(state));
+        let waited = self.progress.wait_timeout_while(state, timeout, |state| !condition(state));
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        reached(&state)
+        condition(&state)
     }
 
-    /// Enters changes into the index of the disk.
-    fn log(&self, lines: &[Line]) {
-        let Some(disk) = self.disk.as_ref().filter(|_| !lines.is_empty()) else { return };
-        let count = self.lock().book.disk_len();
-        let live = || self.lock().book.on_disk();
-        if let Err(error) = disk.append(&self.shape, lines, live, count) {
-            tracing::warn!(%error, "the index of the disk tier cannot be written; blocks stored from now on do not outlive this process");
-            self.lock().book.unwritten();
+    fn append_to_index(&self, records: &[IndexRecord]) {
+        let Some(disk) = self.disk.as_ref().filter(|_| !records.is_empty()) else { return };
+        let count = self.lock().manager.disk_len();
+        let live = || self.lock().manager.disk_entries();
+        if let Err(error) = disk.append(&self.spec, records, live, count) {
+            tracing::warn!(%error, "failed to write disk tier index; new blocks will not survive a restart");
+            self.lock().manager.record_write_error();
         }
     }
 }
 
-fn read_loop(shared: &Shared, arrivals: &Sender<Arrival>) {
+fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
     let Some(disk) = &shared.disk else { return };
     loop {
         let mut state = shared.lock();
@@ -359,63 +361,62 @@ fn read_loop(shared: &Shared, arrivals: &Sender<Arrival>) {
             if state.stop {
                 return;
             }
-            if let Some(job) = state.book.next_read(shared.began.elapsed()) {
+            if let Some(job) = state.manager.next_read(shared.opened_at.elapsed()) {
                 break job;
             }
-            state = shared.to_read.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = shared.read_ready.wait(state).unwrap_or_else(PoisonError::into_inner);
         };
         drop(state);
-        let read = match disk.read(job.stored.place) {
-            Ok(buffer) => read_block(buffer, &shared.shape, job.hash, job.stored.tag).ok_or(ReadFault::Corrupt),
+        let read = match disk.read(job.entry.slot) {
+            Ok(buffer) => decode_block(buffer, &shared.spec, job.hash, job.entry.checksum).ok_or(ReadError::Corrupt),
             Err(error) => {
-                tracing::debug!(%error, "a block cannot be read from disk");
-                Err(ReadFault::Unreadable)
+                tracing::debug!(%error, "failed to read KV block from disk");
+                Err(ReadError::Unreadable)
             }
         };
         let mut state = shared.lock();
-        let (arrival, line) = state.book.read_done(&job, shared.began.elapsed(), read);
-        let guest = (arrival.ticket.0 & GUESTS != 0).then(|| state.guests.get(&arrival.ticket).cloned());
+        let (result, record) = state.manager.complete_read(&job, shared.opened_at.elapsed(), read);
+        let stream = (result.fetch_id.0 & STREAM_ID_BIT != 0).then(|| state.streams.get(&result.fetch_id).cloned());
         drop(state);
-        // Whoever has ended waits for nothing.
-        match guest {
-            None => arrivals.send(arrival).ok(),
-            Some(guest) => guest.and_then(|guest| guest.send(arrival).ok()),
+        match stream {
+            None => results.send(result).ok(),
+            Some(stream) => stream.and_then(|stream| stream.send(result).ok()),
         };
-        shared.log(&line.into_iter().collect::<Vec<_>>());
+        shared.append_to_index(&record.into_iter().collect::<Vec<_>>());
     }
 }
 
-fn write_loop(shared: &Shared) {
+fn write_loop(shared: &SharedStore) {
     let Some(disk) = &shared.disk else { return };
-    let mut buffer = PageBuffer::new(disk.place_bytes());
+    let mut buffer = AlignedBuffer::new(disk.slot_bytes());
     loop {
         let mut state = shared.lock();
         let job = loop {
             if state.stop {
                 return;
             }
-            if let Some(job) = state.book.next_write() {
+            if let Some(job) = state.manager.next_write() {
                 break job;
             }
-            // What was refused made room as well.
+            // Rejected blocks also free queue capacity.
             shared.progress.notify_all();
-            state = shared.to_write.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = shared.write_ready.wait(state).unwrap_or_else(PoisonError::into_inner);
         };
         drop(state);
-        let written = write(shared, disk, &job, &mut buffer);
-        let lines = shared.lock().book.write_done(&job, shared.began.elapsed(), written);
-        shared.log(&lines);
+        let written = execute_write(shared, disk, &job, &mut buffer);
+        let records = shared.lock().manager.complete_write(&job, shared.opened_at.elapsed(), written);
+        shared.append_to_index(&records);
         shared.progress.notify_all();
     }
 }
 
-/// Writes one block; its checksum, or `None` when it could not be written.
-fn write(shared: &Shared, disk: &Disk, job: &WriteJob, buffer: &mut PageBuffer) -> Option<u64> {
-    let sum = write_block(&job.block, &shared.shape, buffer)?;
-    match disk.write(job.place, buffer) {
-        Ok(()) => Some(sum),
+/// Returns the block's checksum, or `None` on failure.
+fn execute_write(shared: &SharedStore, disk: &DiskTier, job: &WriteJob, buffer: &mut AlignedBuffer) -> Option<u64> {
+    let checksum = encode_block(&job.block, &shared.spec, buffer)?;
+    match disk.write(job.slot, buffer) {
+        Ok(()) => Some(checksum),
         Err(error) => {
-            tracing::warn!(%error, "a block cannot be written to disk");
+            tracing::warn!(%error, "failed to write KV block to disk");
             None
         }
     }

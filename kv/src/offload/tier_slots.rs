@@ -1,289 +1,275 @@
-//! Which blocks lie in which places of one tier, and which goes when another comes.
+//! Slot allocator for one offload tier, with LRU eviction and TinyLFU admission.
 //!
-//! Called by the tiers under their lock; it decides over numbers of places and touches no bytes.
-//! Never: gives a place away that is being read or written. Bounds: `places_max` places.
-//!
-//! A place is free, being written, stored or, when its block was removed under a reader, doomed until the last reader
-//! is done. Their sum is what was ever handed out: that is the conservation law, see [`Shelf::check`].
+//! A slot is never reused while it is being read or written. Removing a pinned block defers freeing
+//! its slot until the last reader unpins it.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
 
 use starling_ids::BlockHash;
 
-use super::frequency_sketch::Sketch;
-use crate::hash::HashKeyed;
+use super::frequency_sketch::FrequencySketch;
+use crate::hash::BuildFoldHasher;
 
-/// Number of a place, below the shelf's size.
-pub(super) type Place = u32;
+pub(super) type SlotId = u32;
 
-/// Leaves that are looked at for one that nobody reads.
-const VICTIMS_MAX: usize = 16;
+/// LRU entries scanned for an unpinned eviction victim.
+const MAX_VICTIM_CANDIDATES: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum SlotState {
     Free,
     Writing,
     Stored,
-    Doomed,
+    PendingFree,
 }
 
 #[derive(Debug, Clone)]
-struct Spot {
-    state: State,
+struct SlotMeta {
+    state: SlotState,
     hash: BlockHash,
     parent: Option<BlockHash>,
-    /// The caller's own: a checksum.
-    tag: u64,
+    checksum: u64,
     /// Logical time of the last use.
-    used: u64,
+    last_used: u64,
     readers: u32,
 }
 
-/// What [`Shelf::take`] says.
+/// The result of [`TierSlots::allocate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Taken {
-    /// Write it here.
-    Free(Place),
-    /// Write it here; this block was there and is gone.
-    Instead(Place, BlockHash),
-    /// What would have to go is in use more than this block, or in use right now.
-    Refused,
+pub(super) enum SlotAllocation {
+    /// A free slot was available.
+    Free(SlotId),
+    /// The slot was obtained by evicting the given block.
+    Replaced(SlotId, BlockHash),
+    /// The block is already stored, the victim is more popular, or all candidates are pinned.
+    Rejected,
 }
 
-/// A stored block.
+/// Location and metadata of a stored block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stored {
-    /// Where.
-    pub(super) place: Place,
-    /// The block before it.
+pub(super) struct SlotEntry {
+    pub(super) slot: SlotId,
     pub(super) parent: Option<BlockHash>,
-    /// As given to [`Shelf::stored`].
-    pub(super) tag: u64,
+    pub(super) checksum: u64,
 }
 
-/// See the module.
 #[derive(Debug, Clone)]
-pub(super) struct Shelf {
-    places_max: u32,
-    /// Grows to `places_max` as places are handed out.
-    spots: Vec<Spot>,
-    free: Vec<Place>,
-    stored: HashMap<BlockHash, Place, HashKeyed>,
-    /// Stored places, the longest unused first.
-    order: BTreeSet<(u64, Place)>,
+pub(super) struct TierSlots {
+    capacity: u32,
+    /// Grows on demand up to `capacity`.
+    metadata: Vec<SlotMeta>,
+    free: Vec<SlotId>,
+    by_hash: HashMap<BlockHash, SlotId, BuildFoldHasher>,
+    /// `(last_used, slot)` of stored blocks, least recently used first.
+    lru: BTreeSet<(u64, SlotId)>,
     writing: u32,
-    doomed: u32,
+    pending_free: u32,
     tick: u64,
 }
 
-impl Shelf {
-    /// An empty shelf.
+impl TierSlots {
     #[must_use]
-    pub(super) fn new(places_max: u32) -> Self {
+    pub(super) fn new(capacity: u32) -> Self {
         Self {
-            places_max,
-            spots: Vec::new(),
+            capacity,
+            metadata: Vec::new(),
             free: Vec::new(),
-            stored: HashMap::default(),
-            order: BTreeSet::new(),
+            by_hash: HashMap::default(),
+            lru: BTreeSet::new(),
             writing: 0,
-            doomed: 0,
+            pending_free: 0,
             tick: 0,
         }
     }
 
-    /// A shelf of blocks that lie in their places already, the longest unused first; each block and each place once.
-    /// Places beyond the shelf's size are left out.
+    /// Restores `entries`, given in LRU order. Duplicates and out-of-range slots are skipped.
     #[must_use]
-    pub(super) fn restored(places_max: u32, kept: &[(BlockHash, Stored)]) -> Self {
-        let mut shelf = Self::new(places_max);
-        let kept = || kept.iter().filter(|(_, kept)| kept.place < places_max);
-        let places = kept().map(|(_, kept)| kept.place + 1).max().unwrap_or(0);
-        let empty = Spot { state: State::Free, hash: BlockHash(0), parent: None, tag: 0, used: 0, readers: 0 };
-        shelf.spots = vec![empty; places as usize];
-        for (hash, kept) in kept() {
-            shelf.tick += 1;
-            let spot = &mut shelf.spots[kept.place as usize];
-            if spot.state == State::Stored || shelf.stored.contains_key(hash) {
+    pub(super) fn from_entries(capacity: u32, entries: &[(BlockHash, SlotEntry)]) -> Self {
+        let mut slots = Self::new(capacity);
+        let valid_entries = || entries.iter().filter(|(_, entry)| entry.slot < capacity);
+        let num_slots = valid_entries().map(|(_, entry)| entry.slot + 1).max().unwrap_or(0);
+        let empty = SlotMeta { state: SlotState::Free, hash: BlockHash(0), parent: None, checksum: 0, last_used: 0, readers: 0 };
+        slots.metadata = vec![empty; num_slots as usize];
+        for (hash, entry) in valid_entries() {
+            slots.tick += 1;
+            let meta = &mut slots.metadata[entry.slot as usize];
+            if meta.state == SlotState::Stored || slots.by_hash.contains_key(hash) {
                 continue;
             }
-            let (parent, tag, used) = (kept.parent, kept.tag, shelf.tick);
-            *spot = Spot { state: State::Stored, hash: *hash, parent, tag, used, readers: 0 };
-            shelf.stored.insert(*hash, kept.place);
-            shelf.order.insert((used, kept.place));
+            let (parent, checksum, last_used) = (entry.parent, entry.checksum, slots.tick);
+            *meta = SlotMeta { state: SlotState::Stored, hash: *hash, parent, checksum, last_used, readers: 0 };
+            slots.by_hash.insert(*hash, entry.slot);
+            slots.lru.insert((last_used, entry.slot));
         }
-        let free = |place: &Place| shelf.spots[*place as usize].state == State::Free;
-        shelf.free = (0..places).rev().filter(free).collect();
-        shelf
+        let free = |slot: &SlotId| slots.metadata[*slot as usize].state == SlotState::Free;
+        slots.free = (0..num_slots).rev().filter(free).collect();
+        slots
     }
 
-    /// Places in all.
     #[must_use]
-    pub(super) fn places_max(&self) -> u32 {
-        self.places_max
+    pub(super) fn capacity(&self) -> u32 {
+        self.capacity
     }
 
-    /// Blocks stored.
     #[must_use]
     pub(super) fn len(&self) -> usize {
-        self.stored.len()
+        self.by_hash.len()
     }
 
-    /// A stored block.
     #[must_use]
-    pub(super) fn get(&self, hash: BlockHash) -> Option<Stored> {
-        let place = *self.stored.get(&hash)?;
-        let spot = self.spots.get(place as usize)?;
-        Some(Stored { place, parent: spot.parent, tag: spot.tag })
+    pub(super) fn get(&self, hash: BlockHash) -> Option<SlotEntry> {
+        let slot = *self.by_hash.get(&hash)?;
+        let meta = self.metadata.get(slot as usize)?;
+        Some(SlotEntry { slot, parent: meta.parent, checksum: meta.checksum })
     }
 
-    /// Every stored block, the longest unused first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (BlockHash, Stored)> + '_ {
-        self.order.iter().filter_map(|(_, place)| {
-            let spot = self.spots.get(*place as usize)?;
-            Some((spot.hash, Stored { place: *place, parent: spot.parent, tag: spot.tag }))
+    /// Iterates over stored blocks, least recently used first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (BlockHash, SlotEntry)> + '_ {
+        self.lru.iter().filter_map(|(_, slot)| {
+            let meta = self.metadata.get(*slot as usize)?;
+            Some((meta.hash, SlotEntry { slot: *slot, parent: meta.parent, checksum: meta.checksum }))
         })
     }
 
-    /// A use: it goes last. The caller touches a chain from its end, so that a leaf leaves before the block it follows.
+    /// Marks a block as most recently used. Touch chains tail first so children are evicted before
+    /// parents.
     pub(super) fn touch(&mut self, hash: BlockHash) {
-        let Some(place) = self.stored.get(&hash).copied() else { return };
+        let Some(slot) = self.by_hash.get(&hash).copied() else { return };
         self.tick += 1;
         let tick = self.tick;
-        if let Some(spot) = self.spots.get_mut(place as usize) {
-            self.order.remove(&(spot.used, place));
-            spot.used = tick;
-            self.order.insert((tick, place));
+        if let Some(meta) = self.metadata.get_mut(slot as usize) {
+            self.lru.remove(&(meta.last_used, slot));
+            meta.last_used = tick;
+            self.lru.insert((tick, slot));
         }
     }
 
-    /// A place to write a block that is not here. The place of the longest unused one when none is free, unless that is
-    /// asked for more often: then it stays, as if just used, and this block is refused.
-    pub(super) fn take(&mut self, hash: BlockHash, sketch: &Sketch) -> Taken {
-        if self.stored.contains_key(&hash) {
-            return Taken::Refused;
+    /// Reserves a slot for a new block, evicting the LRU block if none is free. A victim with a
+    /// higher access frequency is touched instead, and the new block is rejected.
+    pub(super) fn allocate(&mut self, hash: BlockHash, sketch: &FrequencySketch) -> SlotAllocation {
+        if self.by_hash.contains_key(&hash) {
+            return SlotAllocation::Rejected;
         }
-        if let Some(place) = self.free_place(hash) {
-            return Taken::Free(place);
+        if let Some(slot) = self.allocate_free(hash) {
+            return SlotAllocation::Free(slot);
         }
-        let unread = |(_, place): &&(u64, Place)| self.spots.get(*place as usize).is_some_and(|spot| spot.readers == 0);
-        let Some((_, place)) = self.order.iter().take(VICTIMS_MAX).find(unread).copied() else { return Taken::Refused };
-        let victim = self.spots[place as usize].hash;
-        if sketch.count(victim) > sketch.count(hash) {
+        let is_unpinned = |(_, slot): &&(u64, SlotId)| self.metadata.get(*slot as usize).is_some_and(|meta| meta.readers == 0);
+        let Some((_, slot)) = self.lru.iter().take(MAX_VICTIM_CANDIDATES).find(is_unpinned).copied() else { return SlotAllocation::Rejected };
+        let victim = self.metadata[slot as usize].hash;
+        if sketch.estimate(victim) > sketch.estimate(hash) {
             self.touch(victim);
-            return Taken::Refused;
+            return SlotAllocation::Rejected;
         }
         self.remove(victim);
-        match self.free_place(hash) {
-            Some(place) => Taken::Instead(place, victim),
-            None => Taken::Refused,
+        match self.allocate_free(hash) {
+            Some(slot) => SlotAllocation::Replaced(slot, victim),
+            None => SlotAllocation::Rejected,
         }
     }
 
-    fn free_place(&mut self, hash: BlockHash) -> Option<Place> {
-        let fresh = Spot { state: State::Writing, hash, parent: None, tag: 0, used: 0, readers: 0 };
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.spots[place as usize] = fresh;
-                place
+    fn allocate_free(&mut self, hash: BlockHash) -> Option<SlotId> {
+        let fresh = SlotMeta { state: SlotState::Writing, hash, parent: None, checksum: 0, last_used: 0, readers: 0 };
+        let slot = match self.free.pop() {
+            Some(slot) => {
+                self.metadata[slot as usize] = fresh;
+                slot
             }
-            None if (self.spots.len() as u64) < u64::from(self.places_max) => {
-                self.spots.push(fresh);
-                (self.spots.len() - 1) as Place
+            None if (self.metadata.len() as u64) < u64::from(self.capacity) => {
+                self.metadata.push(fresh);
+                (self.metadata.len() - 1) as SlotId
             }
             None => return None,
         };
         self.writing += 1;
-        Some(place)
+        Some(slot)
     }
 
-    /// It is written. False, and the place free again, when the block is stored elsewhere by now.
-    pub(super) fn stored(&mut self, place: Place, parent: Option<BlockHash>, tag: u64) -> bool {
-        let Some(spot) = self.spots.get_mut(place as usize).filter(|spot| spot.state == State::Writing) else {
+    /// Marks a slot as written. Frees it and returns `false` if the block was stored elsewhere
+    /// meanwhile.
+    pub(super) fn commit_write(&mut self, slot: SlotId, parent: Option<BlockHash>, checksum: u64) -> bool {
+        let Some(meta) = self.metadata.get_mut(slot as usize).filter(|meta| meta.state == SlotState::Writing) else {
             return false;
         };
-        if self.stored.contains_key(&spot.hash) {
-            self.abandon(place);
+        if self.by_hash.contains_key(&meta.hash) {
+            self.abort_write(slot);
             return false;
         }
         self.tick += 1;
         self.writing -= 1;
-        (spot.state, spot.parent, spot.tag, spot.used) = (State::Stored, parent, tag, self.tick);
-        self.stored.insert(spot.hash, place);
-        self.order.insert((spot.used, place));
+        (meta.state, meta.parent, meta.checksum, meta.last_used) = (SlotState::Stored, parent, checksum, self.tick);
+        self.by_hash.insert(meta.hash, slot);
+        self.lru.insert((meta.last_used, slot));
         true
     }
 
-    /// It could not be written.
-    pub(super) fn abandon(&mut self, place: Place) {
-        if let Some(spot) = self.spots.get_mut(place as usize).filter(|spot| spot.state == State::Writing) {
-            spot.state = State::Free;
+    /// Frees a slot after a failed write.
+    pub(super) fn abort_write(&mut self, slot: SlotId) {
+        if let Some(meta) = self.metadata.get_mut(slot as usize).filter(|meta| meta.state == SlotState::Writing) {
+            meta.state = SlotState::Free;
             self.writing -= 1;
-            self.free.push(place);
+            self.free.push(slot);
         }
     }
 
-    /// Forgets a block. Its place is free once nobody reads it.
+    /// Removes a block. Its slot is freed once unpinned.
     pub(super) fn remove(&mut self, hash: BlockHash) -> bool {
-        let Some(place) = self.stored.remove(&hash) else { return false };
-        let spot = &mut self.spots[place as usize];
-        self.order.remove(&(spot.used, place));
-        if spot.readers == 0 {
-            spot.state = State::Free;
-            self.free.push(place);
+        let Some(slot) = self.by_hash.remove(&hash) else { return false };
+        let meta = &mut self.metadata[slot as usize];
+        self.lru.remove(&(meta.last_used, slot));
+        if meta.readers == 0 {
+            meta.state = SlotState::Free;
+            self.free.push(slot);
         } else {
-            spot.state = State::Doomed;
-            self.doomed += 1;
+            meta.state = SlotState::PendingFree;
+            self.pending_free += 1;
         }
         true
     }
 
-    /// A reader more.
-    pub(super) fn pin(&mut self, hash: BlockHash) -> Option<Stored> {
+    pub(super) fn pin(&mut self, hash: BlockHash) -> Option<SlotEntry> {
         let stored = self.get(hash)?;
-        self.spots[stored.place as usize].readers += 1;
+        self.metadata[stored.slot as usize].readers += 1;
         Some(stored)
     }
 
-    /// A reader less.
-    pub(super) fn unpin(&mut self, place: Place) {
-        let Some(spot) = self.spots.get_mut(place as usize).filter(|spot| spot.readers > 0) else { return };
-        spot.readers -= 1;
-        if spot.readers == 0 && spot.state == State::Doomed {
-            spot.state = State::Free;
-            self.doomed -= 1;
-            self.free.push(place);
+    pub(super) fn unpin(&mut self, slot: SlotId) {
+        let Some(meta) = self.metadata.get_mut(slot as usize).filter(|meta| meta.readers > 0) else { return };
+        meta.readers -= 1;
+        if meta.readers == 0 && meta.state == SlotState::PendingFree {
+            meta.state = SlotState::Free;
+            self.pending_free -= 1;
+            self.free.push(slot);
         }
     }
 
-    /// Places that are being written or waited for by readers; 0 at rest.
+    /// Counts slots being written, pinned or waiting to be freed; 0 when idle.
     #[must_use]
-    pub(super) fn busy(&self) -> u32 {
-        self.writing + self.doomed + self.spots.iter().filter(|spot| spot.readers > 0).count() as u32
+    pub(super) fn num_busy(&self) -> u32 {
+        self.writing + self.pending_free + self.metadata.iter().filter(|meta| meta.readers > 0).count() as u32
     }
 
-    /// Recounts everything and compares. For tests and debug assertions.
-    pub(super) fn check(&self) -> Result<(), String> {
-        let count = |state| self.spots.iter().filter(|spot| spot.state == state).count();
+    /// Verifies the counters and maps against the slot states.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        let count = |state| self.metadata.iter().filter(|meta| meta.state == state).count();
         let pairs = [
-            ("free", count(State::Free), self.free.len()),
-            ("writing", count(State::Writing), self.writing as usize),
-            ("stored", count(State::Stored), self.stored.len()),
-            ("in order", self.order.len(), self.stored.len()),
-            ("doomed", count(State::Doomed), self.doomed as usize),
+            ("free", count(SlotState::Free), self.free.len()),
+            ("writing", count(SlotState::Writing), self.writing as usize),
+            ("stored", count(SlotState::Stored), self.by_hash.len()),
+            ("LRU entries", self.lru.len(), self.by_hash.len()),
+            ("pending free", count(SlotState::PendingFree), self.pending_free as usize),
         ];
-        for (what, is, should) in pairs {
-            if is != should {
-                return Err(format!("{what}: {is}, should be {should}"));
+        for (label, actual, expected) in pairs {
+            if actual != expected {
+                return Err(format!("{label}: {actual}, should be {expected}"));
             }
         }
-        if self.spots.len() > self.places_max as usize {
-            return Err(format!("{} places of {}", self.spots.len(), self.places_max));
+        if self.metadata.len() > self.capacity as usize {
+            return Err(format!("{} slots exceed the capacity of {}", self.metadata.len(), self.capacity));
         }
-        let wrong = |(hash, place): &(&BlockHash, &Place)| self.spots[**place as usize].hash != **hash;
-        if self.stored.iter().any(|pair| wrong(&pair)) {
-            return Err("a block is listed at another one's place".to_owned());
+        let is_mismatched = |(hash, slot): &(&BlockHash, &SlotId)| self.metadata[**slot as usize].hash != **hash;
+        if self.by_hash.iter().any(|pair| is_mismatched(&pair)) {
+            return Err("a block hash maps to another block's slot".to_owned());
         }
         Ok(())
     }
@@ -299,104 +285,103 @@ mod tests {
         BlockHash(u128::from(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * 0x1_0000_0001_0000_0001)
     }
 
-    fn put(shelf: &mut Shelf, n: u64, sketch: &Sketch) -> Taken {
-        let taken = shelf.take(block(n), sketch);
-        if let Taken::Free(place) | Taken::Instead(place, _) = taken {
-            assert!(shelf.stored(place, None, n));
+    fn put(slots: &mut TierSlots, n: u64, sketch: &FrequencySketch) -> SlotAllocation {
+        let allocation = slots.allocate(block(n), sketch);
+        if let SlotAllocation::Free(slot) | SlotAllocation::Replaced(slot, _) = allocation {
+            assert!(slots.commit_write(slot, None, n));
         }
-        taken
+        allocation
     }
 
     #[test]
-    fn the_longest_unused_goes_unless_it_is_asked_for_more() {
-        let mut sketch = Sketch::new(4);
-        let mut shelf = Shelf::new(2);
-        put(&mut shelf, 1, &sketch);
-        put(&mut shelf, 2, &sketch);
-        shelf.touch(block(1));
-        assert!(matches!(put(&mut shelf, 3, &sketch), Taken::Instead(_, gone) if gone == block(2)));
-        (0..4).for_each(|_| sketch.note(block(1)));
-        assert_eq!(put(&mut shelf, 4, &sketch), Taken::Refused);
-        assert!(matches!(put(&mut shelf, 5, &sketch), Taken::Instead(_, gone) if gone == block(3)), "1 went last");
-        shelf.check().expect("whole");
+    fn lru_block_is_evicted_unless_more_frequent() {
+        let mut sketch = FrequencySketch::new(4);
+        let mut slots = TierSlots::new(2);
+        put(&mut slots, 1, &sketch);
+        put(&mut slots, 2, &sketch);
+        slots.touch(block(1));
+        assert!(matches!(put(&mut slots, 3, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(2)));
+        (0..4).for_each(|_| sketch.increment(block(1)));
+        assert_eq!(put(&mut slots, 4, &sketch), SlotAllocation::Rejected);
+        assert!(matches!(put(&mut slots, 5, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(3)), "block 1 became most recently used");
+        slots.check_invariants().expect("invariants hold");
     }
 
     #[test]
-    fn a_place_that_is_read_is_not_written() {
-        let sketch = Sketch::new(4);
-        let mut shelf = Shelf::new(1);
-        put(&mut shelf, 1, &sketch);
-        let read = shelf.pin(block(1)).expect("stored");
-        assert_eq!(put(&mut shelf, 2, &sketch), Taken::Refused);
-        assert!(shelf.remove(block(1)));
-        assert_eq!(put(&mut shelf, 2, &sketch), Taken::Refused, "doomed, not free");
-        shelf.check().expect("whole");
-        shelf.unpin(read.place);
-        assert_eq!(put(&mut shelf, 2, &sketch), Taken::Free(read.place));
-        assert_eq!(shelf.busy(), 0);
+    fn pinned_slot_is_not_reused() {
+        let sketch = FrequencySketch::new(4);
+        let mut slots = TierSlots::new(1);
+        put(&mut slots, 1, &sketch);
+        let pinned = slots.pin(block(1)).expect("stored");
+        assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Rejected);
+        assert!(slots.remove(block(1)));
+        assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Rejected, "the slot is still pinned");
+        slots.check_invariants().expect("invariants hold");
+        slots.unpin(pinned.slot);
+        assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Free(pinned.slot));
+        assert_eq!(slots.num_busy(), 0);
     }
 
     #[test]
-    fn a_shelf_is_restored_place_by_place() {
-        let sketch = Sketch::new(4);
-        let kept = |place, tag| Stored { place, parent: None, tag };
-        let mut shelf = Shelf::restored(
+    fn restore_skips_duplicate_and_out_of_range_slots() {
+        let sketch = FrequencySketch::new(4);
+        let entry = |slot, checksum| SlotEntry { slot, parent: None, checksum };
+        let mut slots = TierSlots::from_entries(
             4,
-            &[(block(3), kept(2, 3)), (block(2), kept(1, 4)), (block(9), kept(4, 9)), (block(4), kept(2, 5))],
+            &[(block(3), entry(2, 3)), (block(2), entry(1, 4)), (block(9), entry(4, 9)), (block(4), entry(2, 5))],
         );
-        shelf.check().expect("whole");
-        assert_eq!(shelf.get(block(4)), None, "its place is taken");
-        assert_eq!(shelf.get(block(2)), Some(kept(1, 4)));
-        assert_eq!(shelf.len(), 2);
-        put(&mut shelf, 5, &sketch);
-        put(&mut shelf, 6, &sketch);
-        assert!(matches!(put(&mut shelf, 7, &sketch), Taken::Instead(2, gone) if gone == block(3)));
+        slots.check_invariants().expect("invariants hold");
+        assert_eq!(slots.get(block(4)), None, "block 4 duplicates a slot");
+        assert_eq!(slots.get(block(2)), Some(entry(1, 4)));
+        assert_eq!(slots.len(), 2);
+        put(&mut slots, 5, &sketch);
+        put(&mut slots, 6, &sketch);
+        assert!(matches!(put(&mut slots, 7, &sketch), SlotAllocation::Replaced(2, evicted) if evicted == block(3)));
     }
 
     proptest! {
-        /// Any order of use: no place has two owners, and what a plain map says is what the shelf says.
         #[test]
-        fn nothing_is_lost_in_any_order(
-            places in 1u32..6,
+        fn random_operations_match_hash_map_model(
+            num_slots in 1u32..6,
             steps in prop::collection::vec((0u64..12, 0u8..7), 1..120),
         ) {
-            let mut sketch = Sketch::new(4);
-            let mut shelf = Shelf::new(places);
+            let mut sketch = FrequencySketch::new(4);
+            let mut slots = TierSlots::new(num_slots);
             let mut model = std::collections::HashMap::new();
-            let (mut writing, mut read): (Vec<(Place, u64)>, Vec<Place>) = (Vec::new(), Vec::new());
+            let (mut writing, mut pinned): (Vec<(SlotId, u64)>, Vec<SlotId>) = (Vec::new(), Vec::new());
             for (n, kind) in steps {
                 match kind {
-                    0 | 1 => match shelf.take(block(n), &sketch) {
-                        Taken::Free(place) => writing.push((place, n)),
-                        Taken::Instead(place, gone) => {
-                            prop_assert!(model.remove(&gone).is_some());
-                            writing.push((place, n));
+                    0 | 1 => match slots.allocate(block(n), &sketch) {
+                        SlotAllocation::Free(slot) => writing.push((slot, n)),
+                        SlotAllocation::Replaced(slot, evicted) => {
+                            prop_assert!(model.remove(&evicted).is_some());
+                            writing.push((slot, n));
                         }
-                        Taken::Refused => {}
+                        SlotAllocation::Rejected => {}
                     },
-                    2 => if let Some((place, n)) = writing.pop() {
-                        if shelf.stored(place, None, n) {
+                    2 => if let Some((slot, n)) = writing.pop() {
+                        if slots.commit_write(slot, None, n) {
                             prop_assert!(model.insert(block(n), n).is_none());
                         } else {
                             prop_assert!(model.contains_key(&block(n)));
                         }
                     },
-                    3 => if let Some((place, _)) = writing.pop() { shelf.abandon(place) },
-                    4 => prop_assert_eq!(shelf.remove(block(n)), model.remove(&block(n)).is_some()),
-                    5 => read.extend(shelf.pin(block(n)).map(|stored| stored.place)),
+                    3 => if let Some((slot, _)) = writing.pop() { slots.abort_write(slot) },
+                    4 => prop_assert_eq!(slots.remove(block(n)), model.remove(&block(n)).is_some()),
+                    5 => pinned.extend(slots.pin(block(n)).map(|stored| stored.slot)),
                     _ => {
-                        read.pop().into_iter().for_each(|place| shelf.unpin(place));
-                        sketch.note(block(n));
-                        shelf.touch(block(n));
+                        pinned.pop().into_iter().for_each(|slot| slots.unpin(slot));
+                        sketch.increment(block(n));
+                        slots.touch(block(n));
                     }
                 }
-                shelf.check().map_err(TestCaseError::fail)?;
-                prop_assert_eq!(shelf.len(), model.len());
-                let mut owned: Vec<Place> = writing.iter().map(|(place, _)| *place).chain(shelf.iter().map(|(_, s)| s.place)).collect();
+                slots.check_invariants().map_err(TestCaseError::fail)?;
+                prop_assert_eq!(slots.len(), model.len());
+                let mut owned: Vec<SlotId> = writing.iter().map(|(slot, _)| *slot).chain(slots.iter().map(|(_, s)| s.slot)).collect();
                 owned.sort_unstable();
-                let all = owned.len();
+                let total = owned.len();
                 owned.dedup();
-                prop_assert_eq!(owned.len(), all, "two owners of one place");
+                prop_assert_eq!(owned.len(), total, "a slot has two owners");
             }
         }
     }

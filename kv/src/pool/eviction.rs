@@ -1,6 +1,4 @@
-//! Who goes when room is needed, and the conservation check.
-//!
-//! Called by the pool alone. Never: evicts a block that is read or that known blocks follow.
+//! Eviction and invariant checks for the block pool. Only unpinned leaves are evicted.
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
@@ -10,134 +8,135 @@ use super::BlockPool;
 use super::BlockSlot;
 use super::BlockState;
 use super::block_state::BlockCounts;
-use super::block_state::Change;
+use super::block_state::BlockTransition;
 use crate::events::KvEvent;
 use crate::hash::SetDigest;
 
-/// Turns of the whole pool by which readers can delay a block's end.
-const TURNS_MAX: u32 = 3;
+/// Maximum pool turnovers by which cache hits can delay a block's eviction.
+const MAX_BONUS_TURNOVERS: u32 = 3;
 
-/// A block that made room for another one. Its bytes are in its slot until the new owner writes there.
+/// A block evicted by an allocation. Its data is valid until the slot's new owner overwrites it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Evicted {
-    /// Where it was.
+pub struct EvictedBlock {
+    /// The slot that still contains the data.
     pub slot: BlockSlot,
-    /// Its hash.
+    /// Chained block hash.
     pub hash: BlockHash,
-    /// The block before it, `None` for a first block.
+    /// Parent hash; `None` for a root block.
     pub parent: Option<BlockHash>,
-    /// Its tokens.
+    /// Token IDs of the block.
     pub tokens: Box<[TokenId]>,
 }
 
 impl BlockPool {
-    /// From now on blocks that make room are noted, for [`BlockPool::take_evicted`].
-    pub fn note_evicted(&mut self) {
+    /// Starts recording evictions for [`BlockPool::take_evicted`].
+    pub fn track_evictions(&mut self) {
         self.evicted.get_or_insert_default();
     }
 
-    /// Blocks that made room since the last call. The caller reads their bytes before anything writes to the pool's memory.
-    pub fn take_evicted(&mut self) -> Vec<Evicted> {
+    /// Drains the recorded evictions. The caller must copy their data before the next write to KV
+    /// memory.
+    pub fn take_evicted(&mut self) -> Vec<EvictedBlock> {
         self.evicted.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Frees the leaf of least worth for another block.
-    pub(super) fn make_room(&mut self) -> Option<BlockSlot> {
-        let (_, slot) = self.leaves.first().copied()?;
+    /// Evicts the next leaf and records it for offloading.
+    pub(super) fn evict_for_allocation(&mut self) -> Option<BlockSlot> {
+        let (_, slot) = self.evictable.first().copied()?;
         if self.evicted.is_some()
             && let Some(hash) = self.hash_of(slot)
             && let Some((parent, tokens)) = self.content(slot)
         {
-            let evicted = Evicted { slot, hash, parent, tokens: tokens.into() };
+            let evicted = EvictedBlock { slot, hash, parent, tokens: tokens.into() };
             self.evicted.get_or_insert_default().push(evicted);
         }
         self.evict(slot);
         Some(slot)
     }
 
-    /// Forgets every block that nobody reads. With none left, the event says so in one word.
+    /// Evicts all unpinned blocks. Emits a single `Cleared` event if the cache ends up empty.
     pub fn clear(&mut self) {
-        let before = self.known.len();
+        let cached_before = self.cached.len();
         let events = self.events.len();
         while self.evict_oldest().is_some() {}
-        if before > 0 && self.known.is_empty() {
-            // Nothing that was said before matters any more to a reader that empties its table.
+        if cached_before > 0 && self.cached.is_empty() {
+            // `Cleared` supersedes the removals just emitted.
             self.events.truncate(events);
             self.events.push(KvEvent::Cleared);
         }
     }
 
-    /// Forgets one block, unless it is read or known blocks follow it. True when it is gone.
-    pub fn forget(&mut self, slot: BlockSlot) -> bool {
-        let leaf = self.blocks.get(slot.0 as usize).is_some_and(|b| b.state == BlockState::Ready && b.children == 0);
-        if leaf {
+    /// Evicts the block if it is an unpinned leaf, and returns whether it was.
+    pub fn try_evict(&mut self, slot: BlockSlot) -> bool {
+        let is_leaf = self.blocks.get(slot.0 as usize).is_some_and(|b| b.state == BlockState::Ready && b.children == 0);
+        if is_leaf {
             self.evict(slot);
         }
-        leaf
+        is_leaf
     }
 
-    /// Frees the leaf of least worth.
+    /// Evicts the next leaf without recording it for offloading.
     pub(super) fn evict_oldest(&mut self) -> Option<BlockSlot> {
-        let (_, slot) = self.leaves.first().copied()?;
+        let (_, slot) = self.evictable.first().copied()?;
         self.evict(slot);
         Some(slot)
     }
 
     /// Ready → evicting → free.
     pub(super) fn evict(&mut self, slot: BlockSlot) {
-        self.unlist(slot);
-        self.change(slot, Change::Evict);
+        self.unmark_evictable(slot);
+        self.transition(slot, BlockTransition::Evict);
         let block = &mut self.blocks[slot.0 as usize];
         let (hash, parent) = (block.hash.take(), block.parent.take());
         if let Some(hash) = hash {
-            self.known.remove(&hash);
+            self.cached.remove(&hash);
             self.digest.toggle(hash);
-            self.note_removed(hash);
+            self.emit_removed(hash);
         }
         if let Some(parent) = parent {
             self.blocks[parent.0 as usize].children -= 1;
-            self.list(parent);
+            self.mark_evictable(parent);
         }
-        self.change(slot, Change::Clear);
+        self.transition(slot, BlockTransition::Clear);
         self.free.push(slot);
     }
 
-    /// When a block would have been used last if each doubling of its readers were a turn of the pool.
-    fn rank(&self, block: &Block) -> u64 {
-        let turns = block.readers.saturating_add(1).ilog2().min(TURNS_MAX);
-        block.used + u64::from(turns) * self.blocks.len() as u64
+    /// Last-use time plus one pool turnover per doubling of hits. The lowest key is evicted first.
+    fn eviction_key(&self, block: &Block) -> u64 {
+        let turnovers = block.hits.saturating_add(1).ilog2().min(MAX_BONUS_TURNOVERS);
+        block.last_used + u64::from(turnovers) * self.blocks.len() as u64
     }
 
-    /// Lists the block as a leaf if it is one.
-    pub(super) fn list(&mut self, slot: BlockSlot) {
+    /// Adds the block to the eviction order if it is an unpinned leaf.
+    pub(super) fn mark_evictable(&mut self, slot: BlockSlot) {
         let Some(block) = self.blocks.get(slot.0 as usize) else { return };
         if block.state == BlockState::Ready && block.children == 0 {
-            self.leaves.insert((self.rank(block), slot));
+            self.evictable.insert((self.eviction_key(block), slot));
         }
     }
 
-    /// Takes the block off the list, before its state, its children, its readers or its time change.
-    pub(super) fn unlist(&mut self, slot: BlockSlot) {
+    /// Must be called before changing a block's state, children, hits or last-use time.
+    pub(super) fn unmark_evictable(&mut self, slot: BlockSlot) {
         if let Some(block) = self.blocks.get(slot.0 as usize) {
-            self.leaves.remove(&(self.rank(block), slot));
+            self.evictable.remove(&(self.eviction_key(block), slot));
         }
     }
 
-    fn note_removed(&mut self, hash: BlockHash) {
+    fn emit_removed(&mut self, hash: BlockHash) {
         match self.events.last_mut() {
             Some(KvEvent::Removed { blocks }) => blocks.push(hash),
             _ => self.events.push(KvEvent::Removed { blocks: vec![hash] }),
         }
     }
 
-    /// Recounts everything and compares: states with counts, free list, known blocks, children, leaves, digest.
-    /// O(blocks); for tests and debug assertions.
-    pub fn check(&self) -> Result<(), String> {
+    /// Verifies all derived state against the blocks. Scans the whole pool; for tests and debug
+    /// assertions.
+    pub fn check_invariants(&self) -> Result<(), String> {
         let mut counts = BlockCounts::default();
         let mut children = vec![0u32; self.blocks.len()];
         let mut digest = SetDigest::default();
         for block in &self.blocks {
-            *counts.of(block.state).ok_or("a block is left in state evicting")? += 1;
+            *counts.count_mut(block.state).ok_or("a block is left in state evicting")? += 1;
             if let Some(parent) = block.parent {
                 children[parent.0 as usize] += 1;
             }
@@ -145,28 +144,28 @@ impl BlockPool {
                 digest.toggle(hash);
             }
         }
-        let equal = |what: &str, is: usize, should: usize| {
-            if is == should { Ok(()) } else { Err(format!("{what}: {is}, should be {should}")) }
+        let check_equal = |label: &str, actual: usize, expected: usize| {
+            if actual == expected { Ok(()) } else { Err(format!("{label}: {actual}, should be {expected}")) }
         };
         if counts != self.counts || digest != self.digest {
-            return Err(format!("counted {counts:?} {digest:?}, kept {:?} {:?}", self.counts, self.digest));
+            return Err(format!("recomputed {counts:?} {digest:?}, but tracked {:?} {:?}", self.counts, self.digest));
         }
-        equal("free list", self.free.len(), counts.free as usize)?;
-        equal("known blocks", self.known.len(), (counts.ready + counts.pinned) as usize)?;
+        check_equal("free list", self.free.len(), counts.free as usize)?;
+        check_equal("cached blocks", self.cached.len(), (counts.ready + counts.pinned) as usize)?;
         let mut leaves = 0;
         for (index, block) in self.blocks.iter().enumerate() {
-            equal("children", block.children as usize, children[index] as usize)?;
-            let known = matches!(block.state, BlockState::Ready | BlockState::Pinned(_));
-            equal("hash of a known block", usize::from(block.hash.is_some()), usize::from(known))?;
-            let leaf = block.state == BlockState::Ready && block.children == 0;
-            leaves += usize::from(leaf);
-            let listed = self.leaves.contains(&(self.rank(block), BlockSlot(index as u32)));
-            equal("a leaf under its rank", usize::from(listed), usize::from(leaf))?;
-            let parent_unread = block.parent.is_some_and(|p| self.state(p) == BlockState::Ready);
-            if parent_unread && matches!(block.state, BlockState::Pinned(_)) {
-                return Err(format!("block {index} is read, the block before it is not"));
+            check_equal("children", block.children as usize, children[index] as usize)?;
+            let is_cached = matches!(block.state, BlockState::Ready | BlockState::Pinned(_));
+            check_equal("hash of a cached block", usize::from(block.hash.is_some()), usize::from(is_cached))?;
+            let is_leaf = block.state == BlockState::Ready && block.children == 0;
+            leaves += usize::from(is_leaf);
+            let listed = self.evictable.contains(&(self.eviction_key(block), BlockSlot(index as u32)));
+            check_equal("eviction order entry", usize::from(listed), usize::from(is_leaf))?;
+            let parent_unpinned = block.parent.is_some_and(|p| self.state(p) == BlockState::Ready);
+            if parent_unpinned && matches!(block.state, BlockState::Pinned(_)) {
+                return Err(format!("block {index} is pinned but its parent is not"));
             }
         }
-        equal("leaves", self.leaves.len(), leaves)
+        check_equal("leaves", self.evictable.len(), leaves)
     }
 }

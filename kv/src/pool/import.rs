@@ -1,6 +1,4 @@
-//! Blocks that were computed elsewhere.
-//!
-//! Called through the pool when an engine imports a block.
+//! Imports externally computed blocks into the pool.
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
@@ -10,70 +8,71 @@ use super::BlockPool;
 use super::BlockSlot;
 
 impl BlockPool {
-    /// Makes a block known that a sequence elsewhere computed. The slot to write it to, or `None` when it is here already.
+    /// Adds an externally computed block to the prefix cache.
     ///
-    /// The block is ready once this returns: the caller writes its bytes before anything else happens to the pool.
-    pub fn adopt(
+    /// The block is visible immediately, so the caller must write its data before using the pool
+    /// again.
+    pub fn import_block(
         &mut self,
         hash: BlockHash,
         parent: Option<BlockHash>,
         tokens: &[TokenId],
-    ) -> Result<Adopted, Refused> {
-        if tokens.len() != self.block_tokens {
-            return Err(Refused::Length { tokens: tokens.len(), block_tokens: self.block_tokens });
+    ) -> Result<ImportOutcome, PoolImportError> {
+        if tokens.len() != self.block_size {
+            return Err(PoolImportError::WrongLength { tokens: tokens.len(), block_size: self.block_size });
         }
         let parent = match parent {
-            Some(hash) => Some(self.known(hash).ok_or(Refused::Orphan(hash))?),
+            Some(hash) => Some(self.slot_of(hash).ok_or(PoolImportError::MissingParent(hash))?),
             None => None,
         };
         let key = BlockKey { hash, parent, tokens };
-        if let Some(existing) = self.known(hash) {
-            return if self.holds(existing, key) { Ok(Adopted::Here) } else { Err(Refused::Collision(hash)) };
+        if let Some(existing) = self.slot_of(hash) {
+            return if self.matches_key(existing, key) { Ok(ImportOutcome::AlreadyCached) } else { Err(PoolImportError::HashCollision(hash)) };
         }
-        // The parent must not be the block that makes room.
+        // Pin the parent so that the allocation cannot evict it.
         if let Some(parent) = parent {
-            self.hold(parent);
+            self.pin_without_hit(parent);
         }
         let slot = self.allocate();
         if let Some(slot) = slot {
             self.register(slot, key);
-            self.blocks[slot.0 as usize].used = self.tick;
-            self.list(slot);
+            self.blocks[slot.0 as usize].last_used = self.tick;
+            self.mark_evictable(slot);
         }
         if let Some(parent) = parent {
             self.release(parent);
         }
-        slot.map(Adopted::Write).ok_or(Refused::NoRoom)
+        slot.map(ImportOutcome::Allocated).ok_or(PoolImportError::PoolExhausted)
     }
 }
 
-/// Where a block from elsewhere goes.
+/// The result of [`BlockPool::import_block`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Adopted {
-    /// Write its bytes to this slot.
-    Write(BlockSlot),
-    /// The pool holds this content already.
-    Here,
+pub enum ImportOutcome {
+    /// The caller must write the block's data to this slot.
+    Allocated(BlockSlot),
+    /// An identical block is already cached.
+    AlreadyCached,
 }
 
-/// Why a block from elsewhere is not taken; nothing changed, except that room may have been made.
+/// Failure to import a block into the pool.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
-    /// Not one block of tokens.
-    #[error("block has {tokens} tokens, this pool's blocks have {block_tokens}")]
-    Length {
+pub enum PoolImportError {
+    /// The token count differs from the block size.
+    #[error("block has {tokens} tokens, expected {block_size}")]
+    WrongLength {
         /// Tokens in the block.
         tokens: usize,
-        /// Tokens per block here.
-        block_tokens: usize,
+        /// The pool's block size.
+        block_size: usize,
     },
-    /// The block before it is not known here.
-    #[error("the block before it, {0}, is not here")]
-    Orphan(BlockHash),
-    /// Another content has this hash.
-    #[error("hash {0} names another content here")]
-    Collision(BlockHash),
+    /// The parent block is not cached.
+    #[error("parent block {0} is not cached")]
+    MissingParent(BlockHash),
+    /// A cached block has the same hash but different content.
+    #[error("block hash {0} collides with different cached content")]
+    HashCollision(BlockHash),
     /// All blocks are in use.
     #[error("every block is in use")]
-    NoRoom,
+    PoolExhausted,
 }

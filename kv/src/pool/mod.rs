@@ -1,20 +1,18 @@
-//! The block pool: which block holds what, who uses it, which one goes when room is needed.
+//! Reference-counted KV block pool with prefix caching.
 //!
-//! Called by an engine's scheduler for its sequences; it decides over indices alone and touches no KV memory.
-//! Never: gives one block to two writers, a read block to a writer, or a block whose tokens differ from those
-//! asked for. Bounds: as many blocks as it was made with; each operation is O(log blocks) per block it names.
+//! The pool manages slot indices only, at O(log n) per block. A block has either one writer or any
+//! number of readers, and cache hits are verified against the parent and tokens. A sequence pins
+//! its whole prefix and only leaves are evicted, so cached chains never have gaps.
 //!
-//! Two rules carry the rest. A sequence that reads a block reads all blocks before it, so an unread block has no
-//! read child; and eviction takes leaves only, so what is kept always hangs together. Of the leaves the one with the oldest
-//! last use goes, where a block that was read again counts as used later than it was: one whole turn of the pool later for
-//! its first reader after the one that filled it, one more each time that their number has doubled, three at most. So a
-//! flood of prompts that never come back does not push out what does, and what was popular once does not stay for ever.
+//! Eviction is LRU with a frequency bonus. A block's last use is advanced by one pool turnover for
+//! its first cache hit and one more per doubling of hits, up to three. This resists scans of
+//! one-off prompts while letting past popularity expire.
 
 mod import;
 mod eviction;
 mod release_queue;
 mod block_state;
-/// What threads meet at, by one name each: a test puts others in their place.
+/// Synchronization primitives, aliased so that the loom test can replace them.
 mod sync {
     pub(super) use std::sync::Mutex;
     pub(super) use std::sync::MutexGuard;
@@ -31,38 +29,39 @@ use std::collections::HashMap;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 
-pub use import::Adopted;
-pub use import::Refused;
-pub use eviction::Evicted;
-pub use release_queue::ReturnBin;
+pub use import::ImportOutcome;
+pub use import::PoolImportError;
+pub use eviction::EvictedBlock;
+pub use release_queue::ReleaseQueue;
 pub use block_state::BlockCounts;
 pub use block_state::BlockSlot;
 pub use block_state::BlockState;
 
 use crate::events::KvEvent;
-use crate::hash::HashKeyed;
+use crate::hash::BuildFoldHasher;
 use crate::hash::SetDigest;
-use block_state::Change;
+use block_state::BlockTransition;
 
-/// What a full block is: its hash, the block before it, its tokens.
+/// The identity of a full block.
 #[derive(Debug, Clone, Copy)]
 pub struct BlockKey<'a> {
-    /// Its chained hash.
+    /// Chained block hash.
     pub hash: BlockHash,
-    /// The block before it in this pool; `None` for a first block.
+    /// Slot of the parent block; `None` for a root block.
     pub parent: Option<BlockSlot>,
     /// Exactly one block of tokens.
     pub tokens: &'a [TokenId],
 }
 
-/// What became of a block that was filled.
+/// The result of [`BlockPool::commit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Filled {
-    /// It is known by its hash now, and pinned once for the sequence that filled it.
+pub enum CommitOutcome {
+    /// The block is now cached and pinned once for its writer.
     Stored,
-    /// The pool held this content already: use that block, which is pinned once more; the filled one is free again.
+    /// An identical block was already cached and is now pinned for the writer, whose own slot was
+    /// freed.
     Shared(BlockSlot),
-    /// Another content has this hash, or the block is not one block of tokens. It stays the writer's own.
+    /// The block stays private to its writer because of a hash collision or an invalid key.
     Private,
 }
 
@@ -71,51 +70,51 @@ struct Block {
     state: BlockState,
     hash: Option<BlockHash>,
     parent: Option<BlockSlot>,
-    /// Known blocks that follow this one.
+    /// Number of cached children.
     children: u32,
-    /// Blocks before it in its chain.
+    /// Number of ancestors.
     depth: u32,
     /// Logical time of its last use.
-    used: u64,
-    /// Sequences that read it after the one that filled it.
-    readers: u32,
+    last_used: u64,
+    /// Cache hits since the block was committed.
+    hits: u32,
 }
 
-/// A fixed number of blocks and what is in them.
+/// A fixed-size pool of KV blocks.
 #[derive(Debug, Clone)]
 pub struct BlockPool {
-    block_tokens: usize,
+    block_size: usize,
     blocks: Vec<Block>,
-    /// `block_tokens` ids for each block.
+    /// `block_size` token IDs per slot.
     tokens: Vec<TokenId>,
     free: Vec<BlockSlot>,
-    known: HashMap<BlockHash, BlockSlot, HashKeyed>,
-    /// Ready blocks without known children by their rank, the first to go first.
-    leaves: BTreeSet<(u64, BlockSlot)>,
+    cached: HashMap<BlockHash, BlockSlot, BuildFoldHasher>,
+    /// Unpinned leaves, in eviction order.
+    evictable: BTreeSet<(u64, BlockSlot)>,
     counts: BlockCounts,
-    /// Blocks given back so far; stands for a clock.
+    /// Logical clock: the number of blocks released so far.
     tick: u64,
     digest: SetDigest,
     events: Vec<KvEvent>,
-    /// Blocks that made room since they were last taken; `None` when nobody takes them.
-    evicted: Option<Vec<Evicted>>,
+    /// Evictions not yet drained; `None` if tracking is disabled.
+    evicted: Option<Vec<EvictedBlock>>,
 }
 
 impl BlockPool {
-    /// A pool of `blocks` free blocks of `block_tokens` tokens each (at least 1).
+    /// Creates a pool of `blocks` free blocks. `block_size` is clamped to at least 1.
     #[must_use]
-    pub fn new(blocks: u32, block_tokens: usize) -> Self {
-        let block_tokens = block_tokens.max(1);
+    pub fn new(blocks: u32, block_size: usize) -> Self {
+        let block_size = block_size.max(1);
         let empty =
-            Block { state: BlockState::Free, hash: None, parent: None, children: 0, depth: 0, used: 0, readers: 0 };
+            Block { state: BlockState::Free, hash: None, parent: None, children: 0, depth: 0, last_used: 0, hits: 0 };
         Self {
-            block_tokens,
+            block_size,
             blocks: vec![empty; blocks as usize],
-            tokens: vec![0; blocks as usize * block_tokens],
+            tokens: vec![0; blocks as usize * block_size],
             // The lowest slot is handed out first.
             free: (0..blocks).rev().map(BlockSlot).collect(),
-            known: HashMap::default(),
-            leaves: BTreeSet::new(),
+            cached: HashMap::default(),
+            evictable: BTreeSet::new(),
             counts: BlockCounts { free: blocks, ..BlockCounts::default() },
             tick: 0,
             digest: SetDigest::default(),
@@ -126,8 +125,8 @@ impl BlockPool {
 
     /// Tokens per block.
     #[must_use]
-    pub fn block_tokens(&self) -> usize {
-        self.block_tokens
+    pub fn block_size(&self) -> usize {
+        self.block_size
     }
 
     /// Blocks by state.
@@ -136,13 +135,13 @@ impl BlockPool {
         self.counts
     }
 
-    /// Blocks that [`BlockPool::allocate`] can still give: free ones and those kept for reuse.
+    /// Returns the number of allocatable blocks: free, or cached and unpinned.
     #[must_use]
     pub fn available(&self) -> u32 {
         self.counts.free + self.counts.ready
     }
 
-    /// Digest of the set of known blocks; an index of this pool has the same.
+    /// Returns the digest of the cached blocks, which an up-to-date prefix index matches.
     #[must_use]
     pub fn digest(&self) -> SetDigest {
         self.digest
@@ -154,34 +153,34 @@ impl BlockPool {
         self.blocks.get(slot.0 as usize).map_or(BlockState::Free, |block| block.state)
     }
 
-    /// The known block with this content, compared by lineage and tokens and not by hash alone.
+    /// Finds a cached block, verifying its parent and tokens as well as its hash.
     #[must_use]
     pub fn find(&self, key: BlockKey<'_>) -> Option<BlockSlot> {
-        self.known.get(&key.hash).copied().filter(|slot| self.holds(*slot, key))
+        self.cached.get(&key.hash).copied().filter(|slot| self.matches_key(*slot, key))
     }
 
-    /// The leading blocks of `tokens` that are known, at most `hashes.len()` of them. Nothing is pinned.
+    /// Returns the slots of the longest cached prefix of `tokens` without pinning them.
     ///
-    /// `hashes` are the hashes of the full blocks of `tokens` in order.
+    /// `hashes` are the block hashes of `tokens` and limit the match length.
     #[must_use]
     pub fn match_prefix(&self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockSlot> {
-        let mut found = Vec::new();
+        let mut slots = Vec::new();
         let mut parent = None;
-        for (hash, tokens) in hashes.iter().zip(tokens.chunks_exact(self.block_tokens)) {
+        for (hash, tokens) in hashes.iter().zip(tokens.chunks_exact(self.block_size)) {
             let Some(slot) = self.find(BlockKey { hash: *hash, parent, tokens }) else { break };
-            found.push(slot);
+            slots.push(slot);
             parent = Some(slot);
         }
-        found
+        slots
     }
 
-    /// The block known by this hash, ready or pinned.
+    /// Looks up a cached block by hash alone.
     #[must_use]
-    pub fn known(&self, hash: BlockHash) -> Option<BlockSlot> {
-        self.known.get(&hash).copied()
+    pub fn slot_of(&self, hash: BlockHash) -> Option<BlockSlot> {
+        self.cached.get(&hash).copied()
     }
 
-    /// The hash before this block (`None` for a first block) and its tokens; `None` for a block that is not known.
+    /// Returns a block's parent hash and tokens, or `None` if the slot is not cached.
     #[must_use]
     pub fn content(&self, slot: BlockSlot) -> Option<(Option<BlockHash>, &[TokenId])> {
         let block = self.blocks.get(slot.0 as usize)?;
@@ -189,73 +188,74 @@ impl BlockPool {
         Some((block.parent.and_then(|parent| self.hash_of(parent)), self.tokens_of(slot)))
     }
 
-    /// A reader more for a known block. The caller pins a chain from its first block on.
+    /// Pins a cached block and counts a hit. Chains must be pinned root first.
     pub fn pin(&mut self, slot: BlockSlot) {
-        self.hold(slot);
+        self.pin_without_hit(slot);
         if let Some(block) = self.blocks.get_mut(slot.0 as usize) {
-            block.readers = block.readers.saturating_add(1);
+            block.hits = block.hits.saturating_add(1);
         }
     }
 
-    /// A pin that says nothing of the block's worth.
-    fn hold(&mut self, slot: BlockSlot) {
-        self.unlist(slot);
-        self.change(slot, Change::Pin);
+    fn pin_without_hit(&mut self, slot: BlockSlot) {
+        self.unmark_evictable(slot);
+        self.transition(slot, BlockTransition::Pin);
     }
 
-    /// A block to write, evicting the leaf of least worth when none is free; `None` when all are in use.
+    /// Allocates a block for writing, evicting a leaf if needed. Returns `None` if all are in use.
     pub fn allocate(&mut self) -> Option<BlockSlot> {
         if self.free.is_empty() {
-            self.make_room()?;
+            self.evict_for_allocation()?;
         }
         let slot = self.free.pop()?;
-        self.change(slot, Change::Take);
+        self.transition(slot, BlockTransition::Allocate);
         Some(slot)
     }
 
-    /// Makes a block known that its writer has filled; see [`Filled`]. Its parent must be known and pinned by the writer.
-    pub fn fill(&mut self, slot: BlockSlot, key: BlockKey<'_>) -> Filled {
-        let parent_known = key.parent.is_none_or(|parent| self.hash_of(parent).is_some());
-        if key.tokens.len() != self.block_tokens || !parent_known || self.state(slot) != BlockState::Filling {
-            return Filled::Private;
+    /// Adds a fully written block to the prefix cache. Its parent must be cached and pinned by the
+    /// writer.
+    pub fn commit(&mut self, slot: BlockSlot, key: BlockKey<'_>) -> CommitOutcome {
+        let parent_cached = key.parent.is_none_or(|parent| self.hash_of(parent).is_some());
+        if key.tokens.len() != self.block_size || !parent_cached || self.state(slot) != BlockState::Filling {
+            return CommitOutcome::Private;
         }
-        if let Some(existing) = self.known.get(&key.hash).copied() {
-            if !self.holds(existing, key) {
-                return Filled::Private;
+        if let Some(existing) = self.cached.get(&key.hash).copied() {
+            if !self.matches_key(existing, key) {
+                return CommitOutcome::Private;
             }
             self.pin(existing);
             self.release(slot);
-            return Filled::Shared(existing);
+            return CommitOutcome::Shared(existing);
         }
         self.register(slot, key);
-        self.change(slot, Change::Pin);
-        Filled::Stored
+        self.transition(slot, BlockTransition::Pin);
+        CommitOutcome::Stored
     }
 
-    /// Gives one use of a block back: a half-filled one becomes free, a pinned one loses a reader.
+    /// Releases one reference: frees an uncommitted block or unpins a cached one.
     pub fn release(&mut self, slot: BlockSlot) {
         self.tick += 1;
-        self.give_back(slot);
+        self.release_ref(slot);
     }
 
-    /// Gives a sequence's blocks back, in the order of the sequence. All carry the same time of last use.
+    /// Releases a sequence's blocks, given root first, with the same last-use time.
     pub fn release_all(&mut self, slots: &[BlockSlot]) {
         self.tick += slots.len().max(1) as u64;
         for slot in slots.iter().rev() {
-            self.give_back(*slot);
+            self.release_ref(*slot);
         }
     }
 
-    /// Like [`BlockPool::release_all`], and forgets those that nobody else reads: their content is not to be trusted.
+    /// Like [`BlockPool::release_all`], but also evicts unshared blocks because their data may be
+    /// invalid.
     pub fn discard_all(&mut self, slots: &[BlockSlot]) {
         self.tick += slots.len().max(1) as u64;
         for slot in slots.iter().rev() {
-            self.give_back(*slot);
-            self.forget(*slot);
+            self.release_ref(*slot);
+            self.try_evict(*slot);
         }
     }
 
-    /// Every known block, parents before children: (hash before it, its hash).
+    /// Lists cached blocks as `(parent, hash)`, parents first.
     #[must_use]
     pub fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
         let mut blocks: Vec<&Block> = self.blocks.iter().filter(|block| block.hash.is_some()).collect();
@@ -264,43 +264,43 @@ impl BlockPool {
         blocks.into_iter().filter_map(entry).collect()
     }
 
-    /// What became known and what was forgotten since the last call, in order.
+    /// Drains the KV events emitted since the last call.
     pub fn take_events(&mut self) -> Vec<KvEvent> {
         std::mem::take(&mut self.events)
     }
 
-    fn give_back(&mut self, slot: BlockSlot) {
+    fn release_ref(&mut self, slot: BlockSlot) {
         if self.state(slot) == BlockState::Filling {
-            self.change(slot, Change::Abandon);
+            self.transition(slot, BlockTransition::Abandon);
             self.free.push(slot);
             return;
         }
-        self.change(slot, Change::Unpin);
+        self.transition(slot, BlockTransition::Unpin);
         if let Some(block) = self.blocks.get_mut(slot.0 as usize) {
-            block.used = self.tick;
+            block.last_used = self.tick;
         }
-        self.list(slot);
+        self.mark_evictable(slot);
     }
 
-    /// Filling → ready under its hash. The caller pins or lists it.
+    /// Caches a block under its hash. The caller must then pin it or mark it evictable.
     fn register(&mut self, slot: BlockSlot, key: BlockKey<'_>) {
-        self.change(slot, Change::Fill);
+        self.transition(slot, BlockTransition::Commit);
         let depth = key.parent.map_or(0, |parent| {
-            self.unlist(parent);
+            self.unmark_evictable(parent);
             let parent = &mut self.blocks[parent.0 as usize];
             parent.children += 1;
             parent.depth + 1
         });
         let block = &mut self.blocks[slot.0 as usize];
-        (block.hash, block.parent, block.depth, block.readers) = (Some(key.hash), key.parent, depth, 0);
-        let at = slot.0 as usize * self.block_tokens;
-        self.tokens[at..at + self.block_tokens].copy_from_slice(key.tokens);
-        self.known.insert(key.hash, slot);
+        (block.hash, block.parent, block.depth, block.hits) = (Some(key.hash), key.parent, depth, 0);
+        let offset = slot.0 as usize * self.block_size;
+        self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);
+        self.cached.insert(key.hash, slot);
         self.digest.toggle(key.hash);
-        self.note_stored(key.parent.and_then(|parent| self.hash_of(parent)), key.hash);
+        self.emit_stored(key.parent.and_then(|parent| self.hash_of(parent)), key.hash);
     }
 
-    fn note_stored(&mut self, parent: Option<BlockHash>, hash: BlockHash) {
+    fn emit_stored(&mut self, parent: Option<BlockHash>, hash: BlockHash) {
         match self.events.last_mut() {
             Some(KvEvent::Stored { blocks, .. }) if parent.is_some() && blocks.last().copied() == parent => {
                 blocks.push(hash);
@@ -309,7 +309,7 @@ impl BlockPool {
         }
     }
 
-    fn holds(&self, slot: BlockSlot, key: BlockKey<'_>) -> bool {
+    fn matches_key(&self, slot: BlockSlot, key: BlockKey<'_>) -> bool {
         self.blocks[slot.0 as usize].parent == key.parent && self.tokens_of(slot) == key.tokens
     }
 
@@ -318,23 +318,23 @@ impl BlockPool {
     }
 
     fn tokens_of(&self, slot: BlockSlot) -> &[TokenId] {
-        let at = slot.0 as usize * self.block_tokens;
-        &self.tokens[at..at + self.block_tokens]
+        let offset = slot.0 as usize * self.block_size;
+        &self.tokens[offset..offset + self.block_size]
     }
 
-    /// The one place where a state is written. A change that must not happen leaves the block as it is: a block
-    /// lost to the pool is better than one with two owners.
-    fn change(&mut self, slot: BlockSlot, change: Change) {
+    /// Applies a state transition. Release builds ignore invalid ones, because leaking a block is
+    /// safer than giving it two owners.
+    fn transition(&mut self, slot: BlockSlot, transition: BlockTransition) {
         let Some(block) = self.blocks.get_mut(slot.0 as usize) else { return };
-        let Some(next) = block.state.after(change) else {
-            debug_assert!(false, "{change:?} of block {} in state {:?}", slot.0, block.state);
+        let Some(next) = block.state.next_state(transition) else {
+            debug_assert!(false, "{transition:?} of block {} in state {:?}", slot.0, block.state);
             return;
         };
-        let before = std::mem::replace(&mut block.state, next);
-        if let Some(count) = self.counts.of(before) {
+        let previous = std::mem::replace(&mut block.state, next);
+        if let Some(count) = self.counts.count_mut(previous) {
             *count -= 1;
         }
-        if let Some(count) = self.counts.of(next) {
+        if let Some(count) = self.counts.count_mut(next) {
             *count += 1;
         }
     }

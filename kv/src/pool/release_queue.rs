@@ -1,8 +1,7 @@
-//! Blocks on their way back to a pool from other threads: the only thing of a pool that threads share.
+//! Queue through which other threads release blocks to the thread that owns the pool.
 //!
-//! Filled by the guards of lent and reserved blocks, wherever they are dropped; emptied by the one thread that owns the pool.
-//! Never: waits for more than a push of somebody else, loses a block, or gives one back twice. Bounds: at most as many blocks
-//! as were lent or reserved. Its lock and flag come from [`super::sync`], so that a test can run every interleaving of them.
+//! Each release is delivered exactly once, and the length is bounded by the outstanding pins and
+//! reservations. Primitives come from [`super::sync`] so that loom can model-check this file.
 
 use super::BlockSlot;
 use super::sync::AtomicBool;
@@ -11,40 +10,41 @@ use super::sync::MutexGuard;
 use super::sync::Ordering;
 use super::sync::PoisonError;
 
-/// See the module.
+/// Multi-producer, single-consumer queue of released block slots.
 #[derive(Debug)]
-pub struct ReturnBin {
-    given: Mutex<Vec<BlockSlot>>,
-    /// Something may lie in it. Set after that, so whoever sees it sees the blocks.
-    any: AtomicBool,
+pub struct ReleaseQueue {
+    released: Mutex<Vec<BlockSlot>>,
+    /// Set after each push, so a consumer that sees the flag also sees the slots.
+    has_pending: AtomicBool,
 }
 
-impl Default for ReturnBin {
+impl Default for ReleaseQueue {
     fn default() -> Self {
-        Self { given: Mutex::new(Vec::new()), any: AtomicBool::new(false) }
+        Self { released: Mutex::new(Vec::new()), has_pending: AtomicBool::new(false) }
     }
 }
 
-impl ReturnBin {
-    /// Gives blocks back at the owner's next look, and then wakes it: one that looks after this `wake` finds them.
+impl ReleaseQueue {
+    /// Enqueues `slots`, then calls `wake`. A `take` that follows the wake-up sees them.
     pub fn push(&self, slots: &[BlockSlot], wake: impl FnOnce()) {
         if slots.is_empty() {
             return;
         }
         self.lock().extend_from_slice(slots);
-        // Read and written as one, as by the taker: none of them falls between a taker's look and its reset.
-        self.any.swap(true, Ordering::Release);
+        // Both sides use a read-modify-write, so no push is lost between the consumer's check and
+        // reset.
+        self.has_pending.swap(true, Ordering::Release);
         wake();
     }
 
-    /// All since the last call, each block once for each time that it was given. Cheap when there are none.
+    /// Drains the queue, keeping duplicates. Does not lock if the queue is empty.
     #[must_use]
     pub fn take(&self) -> Vec<BlockSlot> {
-        if self.any.swap(false, Ordering::Acquire) { std::mem::take(&mut *self.lock()) } else { Vec::new() }
+        if self.has_pending.swap(false, Ordering::Acquire) { std::mem::take(&mut *self.lock()) } else { Vec::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<BlockSlot>> {
-        // A push that panicked has put its blocks in or not: the others are as good as before.
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+        // A panic during a push leaves the vector valid.
+        self.released.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,6 @@
-//! What one transfer is asked to do: which pages, in which direction, with which checksums, until when.
-//!
-//! Called by the transfer agent; read by every transport. Pure: it touches no memory of a region.
-//! Bounds: `PAGES_MAX` pages of at most `PAGE_BYTES_MAX` each.
+//! Transfer batches: page lists, checksum verification and segmentation.
 
-use crate::checksum::fold;
+use crate::checksum::combine_checksums;
 use std::any::Any;
 use std::borrow::Cow;
 use std::fmt;
@@ -19,12 +16,12 @@ use crate::range_lock::RangeSet;
 use crate::region::Region;
 use crate::region::page_range;
 
-/// Pages of one batch at most.
-pub const PAGES_MAX: usize = 65_536;
-/// Bytes of one page at most.
-pub const PAGE_BYTES_MAX: u32 = 256 << 20;
+/// Maximum number of pages per batch.
+pub const MAX_PAGES: usize = 65_536;
+/// Maximum page size in bytes.
+pub const MAX_PAGE_BYTES: u32 = 256 << 20;
 
-/// Which way the bytes go, seen from the side that posts the batch.
+/// Transfer direction, as seen by the initiator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Direction {
@@ -34,77 +31,78 @@ pub enum Direction {
     Push,
 }
 
-/// One of a host's regions, counted in the order in which they were registered.
+/// Index of a region on its host, in registration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RegionId(pub u32);
 
-/// Bytes that lie together on both sides.
+/// A byte range that is contiguous in both the local and the remote region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Offset in the local region, bytes.
+    /// Byte offset in the local region.
     pub local: u64,
-    /// Offset in the peer's region, bytes.
+    /// Byte offset in the peer's region.
     pub remote: u64,
-    /// Bytes, at least 1.
+    /// Length in bytes, at least 1.
     pub len: u32,
 }
 
-/// What the bytes of a batch must hash to. All are xxh3-64 with seed 0.
+/// Expected checksums of a batch (XXH3-64, seed 0).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Checksums {
-    /// Nothing is compared.
+    /// Skip verification.
     #[default]
     None,
-    /// One for each page, in the order of the batch.
+    /// One checksum per page, in batch order.
     Pages(Vec<u64>),
-    /// One for each `pages` pages in a row (a block whose layers are pages): [`fold`] of their page sums. The last
-    /// group may be shorter.
+    /// One checksum per group of consecutive pages, such as a block's layers; see
+    /// [`combine_checksums`]. The last group may be shorter.
     Groups {
-        /// Pages of a group, at least 1.
+        /// Pages per group, at least 1.
         pages: u32,
-        /// The sums, in the order of the batch.
-        sums: Vec<u64>,
+        /// Group checksums, in batch order.
+        checksums: Vec<u64>,
     },
 }
 
 
 
-/// Something to be dropped when nothing touches a batch's pages any more: pins, a lease, a permit.
-pub struct Hold(#[allow(dead_code, reason = "it is only ever dropped")] Option<Box<dyn Any + Send>>);
+/// Type-erased guard (pins, a lease or a permit), dropped once the batch's pages are no longer
+/// accessed.
+pub struct BatchGuard(#[allow(dead_code, reason = "held only for its destructor")] Option<Box<dyn Any + Send>>);
 
-impl fmt::Debug for Hold {
+impl fmt::Debug for BatchGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Hold")
+        f.write_str("BatchGuard")
     }
 }
 
-/// One transfer.
+/// The pages and parameters of one transfer.
 #[derive(Debug)]
 pub struct Batch {
-    /// Which way.
+    /// Whether to read from or write to the peer.
     pub direction: Direction,
-    /// The memory on this side.
+    /// The initiator's region.
     pub local: Region,
-    /// The memory on the other side.
+    /// The peer's region.
     pub remote: RegionId,
-    /// What to move, in this order. Destination ranges must not overlap.
+    /// Pages to copy, in order. Destination ranges must not overlap.
     pub pages: Vec<Page>,
-    /// What it must hash to. A pull is checked here, a push by the peer, before either counts as done.
+    /// Checksums verified before the transfer succeeds.
     pub checksums: Checksums,
-    /// What the peer granted.
+    /// Token of the peer's grant for these pages.
     pub grant: GrantToken,
-    /// How long it may take from `post` on.
-    pub deadline: Duration,
-    /// Dropped at its very end.
-    pub hold: Hold,
+    /// Time limit, measured from submission.
+    pub timeout: Duration,
+    /// Dropped when the transfer ends.
+    pub guard: BatchGuard,
 }
 
 impl Batch {
-    /// A batch without checksums that may take 2 s plus 1 s for each 64 MiB.
+    /// Creates a batch with no checksums and a timeout of 2 s plus 1 s per 64 MiB.
     #[must_use]
     pub fn new(direction: Direction, local: &Region, remote: RegionId, pages: Vec<Page>, grant: GrantToken) -> Self {
         let bytes: u64 = pages.iter().map(|page| u64::from(page.len)).sum();
-        let deadline = Duration::from_secs(2) + Duration::from_millis(bytes.saturating_mul(1000) >> 26);
+        let timeout = Duration::from_secs(2) + Duration::from_millis(bytes.saturating_mul(1000) >> 26);
         Self {
             direction,
             local: local.clone(),
@@ -112,30 +110,30 @@ impl Batch {
             pages,
             checksums: Checksums::None,
             grant,
-            deadline,
-            hold: Hold(None),
+            timeout,
+            guard: BatchGuard(None),
         }
     }
 
-    /// The same with checksums.
+    /// Sets the expected checksums.
     #[must_use]
     pub fn with_checksums(self, checksums: Checksums) -> Self {
         Self { checksums, ..self }
     }
 
-    /// The same with another deadline.
+    /// Overrides the default timeout.
     #[must_use]
-    pub fn within(self, deadline: Duration) -> Self {
-        Self { deadline, ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
-    /// The same, keeping `guard` until nothing touches its pages any more, however it ends.
+    /// Keeps `guard` alive until the pages are no longer accessed, even on failure or cancellation.
     #[must_use]
-    pub fn holding(self, guard: impl Any + Send) -> Self {
-        Self { hold: Hold(Some(Box::new(guard))), ..self }
+    pub fn with_guard(self, guard: impl Any + Send) -> Self {
+        Self { guard: BatchGuard(Some(Box::new(guard))), ..self }
     }
 
-    /// Bytes of all pages.
+    /// Total size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.pages.iter().map(|page| u64::from(page.len)).sum()
@@ -149,116 +147,113 @@ impl Batch {
         self.pages.iter().map(|page| page_range(page.remote, page.len)).collect()
     }
 
-    /// Whether its pages lie inside the local region and its numbers make sense.
-    pub(crate) fn check(&self) -> Result<(), TransferError> {
-        if self.pages.len() > PAGES_MAX {
-            return Err(TransferError::Unsupported(format!("{} pages, at most {PAGES_MAX}", self.pages.len())));
+    /// Checks size limits, local bounds and the checksum count.
+    pub(crate) fn validate(&self) -> Result<(), TransferError> {
+        if self.pages.len() > MAX_PAGES {
+            return Err(TransferError::Unsupported(format!("batch of {} pages exceeds the limit of {MAX_PAGES}", self.pages.len())));
         }
-        let wrong = |page: &Page| {
-            page.len == 0 || page.len > PAGE_BYTES_MAX || !self.local.holds(page.local, u64::from(page.len))
+        let is_invalid = |page: &Page| {
+            page.len == 0 || page.len > MAX_PAGE_BYTES || !self.local.contains(page.local, u64::from(page.len))
         };
-        if let Some(page) = self.pages.iter().position(wrong) {
+        if let Some(page) = self.pages.iter().position(is_invalid) {
             return Err(TransferError::OutOfBounds { page });
         }
-        // The destination of a pull is checked for overlap when it is locked, which saves sorting its pages twice.
+        // The destination of a pull is checked for overlap when it is locked, which saves sorting
+        // its pages twice.
         if self.direction == Direction::Push {
             RangeSet::disjoint(self.remote_ranges()).ok_or_else(TransferError::overlap)?;
         }
-        let sums = match &self.checksums {
+        let count_matches = match &self.checksums {
             Checksums::None => true,
-            Checksums::Pages(sums) => sums.len() == self.pages.len(),
-            Checksums::Groups { pages, sums } => *pages > 0 && sums.len() == self.pages.len().div_ceil(*pages as usize),
+            Checksums::Pages(checksums) => checksums.len() == self.pages.len(),
+            Checksums::Groups { pages, checksums } => *pages > 0 && checksums.len() == self.pages.len().div_ceil(*pages as usize),
         };
-        if sums { Ok(()) } else { Err(TransferError::Unsupported("checksums do not fit the pages".to_owned())) }
+        if count_matches { Ok(()) } else { Err(TransferError::Unsupported("checksum count does not match page count".to_owned())) }
     }
 }
 
-/// Compares page sums, in the order of the pages, with what was promised.
+/// Verifies page checksums incrementally, in batch order.
 #[derive(Debug)]
-pub(crate) struct Verifier<'a> {
-    promised: Cow<'a, Checksums>,
-    pages: usize,
-    seen: usize,
-    /// Sums of the group that is not complete.
-    open: Vec<u64>,
+pub(crate) struct ChecksumVerifier<'a> {
+    expected: Cow<'a, Checksums>,
+    num_pages: usize,
+    next_page: usize,
+    /// Page checksums of the current, incomplete group.
+    pending_group: Vec<u64>,
 }
 
-impl Verifier<'static> {
-    /// The same as [`Verifier::new`], with sums of its own.
-    pub(crate) fn owning(promised: Checksums, pages: usize) -> Self {
-        Self { promised: Cow::Owned(promised), pages, seen: 0, open: Vec::new() }
+impl ChecksumVerifier<'static> {
+    pub(crate) fn new_owned(expected: Checksums, num_pages: usize) -> Self {
+        Self { expected: Cow::Owned(expected), num_pages, next_page: 0, pending_group: Vec::new() }
     }
 }
 
-impl<'a> Verifier<'a> {
-    /// For a batch of `pages` pages.
-    pub(crate) fn new(promised: &'a Checksums, pages: usize) -> Self {
-        Self { promised: Cow::Borrowed(promised), pages, seen: 0, open: Vec::new() }
+impl<'a> ChecksumVerifier<'a> {
+    pub(crate) fn new(expected: &'a Checksums, num_pages: usize) -> Self {
+        Self { expected: Cow::Borrowed(expected), num_pages, next_page: 0, pending_group: Vec::new() }
     }
 
-    /// Whether sums are wanted at all.
-    pub(crate) fn wanted(&self) -> bool {
-        *self.promised.as_ref() != Checksums::None
+    pub(crate) fn is_enabled(&self) -> bool {
+        *self.expected.as_ref() != Checksums::None
     }
 
-    /// Takes the sum of the next page (any number if none is wanted) and says how many pages are good by now.
-    pub(crate) fn next(&mut self, sum: u64) -> Result<usize, TransferError> {
-        let page = self.seen;
-        self.seen += 1;
-        match self.promised.as_ref() {
-            Checksums::None => Ok(self.seen),
-            Checksums::Pages(sums) if sums.get(page) == Some(&sum) => Ok(self.seen),
+    /// Checks the next page and returns the number of verified pages. Ignores `checksum` if
+    /// verification is disabled.
+    pub(crate) fn verify_next(&mut self, checksum: u64) -> Result<usize, TransferError> {
+        let page = self.next_page;
+        self.next_page += 1;
+        match self.expected.as_ref() {
+            Checksums::None => Ok(self.next_page),
+            Checksums::Pages(checksums) if checksums.get(page) == Some(&checksum) => Ok(self.next_page),
             Checksums::Pages(_) => Err(TransferError::Checksum { page }),
-            Checksums::Groups { pages, sums } => {
+            Checksums::Groups { pages, checksums } => {
                 let size = *pages as usize;
-                self.open.push(sum);
+                self.pending_group.push(checksum);
                 let group = page / size;
-                if self.open.len() < size && self.seen < self.pages {
+                if self.pending_group.len() < size && self.next_page < self.num_pages {
                     return Ok(group * size);
                 }
-                let good = sums.get(group) == Some(&fold(&self.open));
-                self.open.clear();
-                if good { Ok(self.seen) } else { Err(TransferError::Checksum { page: group * size }) }
+                let is_valid = checksums.get(group) == Some(&combine_checksums(&self.pending_group));
+                self.pending_group.clear();
+                if is_valid { Ok(self.next_page) } else { Err(TransferError::Checksum { page: group * size }) }
             }
         }
     }
 }
 
-/// A part of a page list that is sent as one write: whole pages or a piece of a large one, about a megabyte.
+/// A unit of I/O of up to 1 MiB: whole pages, or part of one large page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Segment {
-    /// Pages that it touches.
     pub(crate) pages: Range<usize>,
-    /// Bytes of its first page that went before; more than 0 only when it touches one page.
-    pub(crate) skip: u32,
-    /// Bytes.
+    /// Byte offset in the first page. Nonzero only for single-page segments.
+    pub(crate) page_offset: u32,
     pub(crate) bytes: u32,
-    /// Whether its last page ends with it.
+    /// Whether the segment reaches the end of its last page.
     pub(crate) ends_page: bool,
 }
 
-const SEGMENT_BYTES: u32 = 1 << 20;
-const SEGMENT_PAGES: usize = 256;
+const MAX_SEGMENT_BYTES: u32 = 1 << 20;
+const MAX_SEGMENT_PAGES: usize = 256;
 
-/// Cuts a list of page lengths. Both sides cut alike, so nothing about it crosses the wire.
-pub(crate) fn segments(lengths: impl Fn(usize) -> u32, pages: usize) -> impl Iterator<Item = Segment> {
-    let (mut at, mut skip) = (0, 0_u32);
+/// Splits pages into segments. Both peers compute the same split, so boundaries need not be sent.
+pub(crate) fn segments(page_len: impl Fn(usize) -> u32, num_pages: usize) -> impl Iterator<Item = Segment> {
+    let (mut index, mut page_offset) = (0, 0_u32);
     std::iter::from_fn(move || {
-        if at >= pages {
+        if index >= num_pages {
             return None;
         }
-        let left = lengths(at) - skip;
-        if skip > 0 || left > SEGMENT_BYTES {
-            let bytes = left.min(SEGMENT_BYTES);
-            let piece = Segment { pages: at..at + 1, skip, bytes, ends_page: bytes == left };
-            (at, skip) = if bytes == left { (at + 1, 0) } else { (at, skip + bytes) };
-            return Some(piece);
+        let remaining = page_len(index) - page_offset;
+        if page_offset > 0 || remaining > MAX_SEGMENT_BYTES {
+            let bytes = remaining.min(MAX_SEGMENT_BYTES);
+            let segment = Segment { pages: index..index + 1, page_offset, bytes, ends_page: bytes == remaining };
+            (index, page_offset) = if bytes == remaining { (index + 1, 0) } else { (index, page_offset + bytes) };
+            return Some(segment);
         }
-        let (first, mut bytes) = (at, 0);
-        while at < pages && at - first < SEGMENT_PAGES && bytes + lengths(at).min(SEGMENT_BYTES + 1) <= SEGMENT_BYTES {
-            bytes += lengths(at);
-            at += 1;
+        let (first, mut bytes) = (index, 0);
+        while index < num_pages && index - first < MAX_SEGMENT_PAGES && bytes + page_len(index).min(MAX_SEGMENT_BYTES + 1) <= MAX_SEGMENT_BYTES {
+            bytes += page_len(index);
+            index += 1;
         }
-        Some(Segment { pages: first..at, skip: 0, bytes, ends_page: true })
+        Some(Segment { pages: first..index, page_offset: 0, bytes, ends_page: true })
     })
 }

@@ -2,15 +2,15 @@
 
 use twox_hash::XxHash3_64;
 
-/// The sum of one page.
+/// Returns the XXH3-64 hash of a page.
 #[must_use]
-pub fn page_sum(bytes: &[u8]) -> u64 {
+pub fn page_checksum(bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot(bytes)
 }
 
-/// The sum of a group from the sums of its pages: xxh3-64 over them as little-endian bytes.
+/// Returns a group's checksum: XXH3-64 over its page checksums in little-endian order.
 #[must_use]
-pub fn fold(sums: &[u64]) -> u64 {
-    let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_le_bytes()).collect();
+pub fn combine_checksums(checksums: &[u64]) -> u64 {
+    let bytes: Vec<u8> = checksums.iter().flat_map(|checksum| checksum.to_le_bytes()).collect();
     XxHash3_64::oneshot(&bytes)
 }

@@ -1,7 +1,7 @@
-//! What a host tells a peer so that the peer can reach its memory.
+//! Region descriptors: the addresses and credentials a peer needs to access a region.
 //!
-//! Called at a link's handshake: it travels over the authenticated link and nowhere else, because its door token opens
-//! data connections and its UCX keys open memory. Pure. Bounds: about a kilobyte.
+//! A descriptor (about 1 KiB) contains the connect token and UCX keys, so it must be sent only over
+//! authenticated links.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,10 +12,10 @@ use serde::Serialize;
 use crate::batch::RegionId;
 use crate::grant::GrantToken;
 
-/// Version of the data plane's wire; sides of different versions refuse each other.
-pub const VERSION: u16 = 2;
+/// Data plane protocol version. Peers must match exactly.
+pub const PROTOCOL_VERSION: u16 = 2;
 
-/// One data plane in one process, from its start to its end: 128 random bits.
+/// Random 128-bit ID of a data plane instance, regenerated on every start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HostId(pub u128);
 
@@ -25,27 +25,27 @@ impl fmt::Debug for HostId {
     }
 }
 
-/// The ways in which bytes can move.
+/// Identifies a KV transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TransportKind {
-    /// Both sides are one process.
+    /// In-process copy.
     Mem,
-    /// Both sides map one memory.
+    /// Shared memory between processes on one machine.
     Shm,
-    /// One-sided operations of UCX.
+    /// UCX one-sided operations or active messages.
     Ucx,
-    /// Sockets.
+    /// TCP sockets.
     Tcp,
     /// Device memory.
     Cuda,
-    /// Something that a later version knows.
+    /// A transport added by a newer version.
     #[serde(other)]
     Unknown,
 }
 
 impl TransportKind {
-    /// Its name in configuration, labels and tables.
+    /// The name used in configuration, metric labels and CLI output.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -65,48 +65,47 @@ impl fmt::Display for TransportKind {
     }
 }
 
-/// One way to reach a region, and its address.
+/// A transport and address at which a region is available.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
-    /// The way.
+pub struct TransportOffer {
+    /// The offered transport.
     pub kind: TransportKind,
-    /// What this way calls an address: a socket address for `tcp`, a name for `shm`, empty for `mem`,
-    /// and for `ucx` all that its peers need, keys included.
+    /// A socket address for `tcp`, a socket name for `shm`, a control address and remote keys for
+    /// `ucx`, and empty for `mem`.
     pub address: String,
 }
 
-/// How to reach one region of one host.
+/// Connection details for one region of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Descriptor {
-    /// [`VERSION`] of its maker.
+pub struct RegionDescriptor {
+    /// The owner's [`PROTOCOL_VERSION`].
     pub version: u16,
-    /// Its maker.
+    /// The host that owns the region.
     pub host: HostId,
-    /// Incarnation of the owner, as the mesh counts it.
+    /// The owner's incarnation in the mesh.
     pub epoch: u64,
-    /// The machine's boot, so that `shm` is tried only where it can work.
-    pub machine: String,
-    /// The region.
+    /// Kernel boot ID, used to detect peers on the same machine.
+    pub boot_id: String,
+    /// The region's ID on its host.
     pub region: RegionId,
-    /// Its bytes.
+    /// Region size in bytes.
     pub len: u64,
-    /// Digest of the layout of the blocks in it ([`starling_kv::layout::KvLayout::digest`]).
-    pub layout: u64,
-    /// Opens data connections; gives a right to the probe's bytes only.
-    pub door: GrantToken,
-    /// The ways, best first.
-    pub offers: Vec<Offer>,
+    /// Digest of the block layout ([`starling_kv::layout::KvLayout::digest`]).
+    pub layout_digest: u64,
+    /// Authorizes data connections. Grants access only to the probe region.
+    pub connect_token: GrantToken,
+    /// Available transports, in order of preference.
+    pub offers: Vec<TransportOffer>,
 }
 
-impl Descriptor {
-    /// The address for one way.
+impl RegionDescriptor {
+    /// Returns the address offered for `kind`.
     #[must_use]
     pub fn address(&self, kind: TransportKind) -> Option<&str> {
         self.offers.iter().find(|offer| offer.kind == kind).map(|offer| offer.address.as_str())
     }
 
-    /// The socket address for one way, if it has one that can be read.
-    pub(crate) fn socket(&self, kind: TransportKind) -> Option<SocketAddr> {
+    pub(crate) fn socket_addr(&self, kind: TransportKind) -> Option<SocketAddr> {
         self.address(kind)?.parse().ok()
     }
 }

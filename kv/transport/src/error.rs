@@ -1,64 +1,62 @@
-//! What can end a transfer early, typed by who must act.
-//!
-//! Called by all transports. Never: carries bytes of a block or a token.
+//! Transfer errors. They never contain block data or tokens.
 
 use serde::Deserialize;
 use serde::Serialize;
 use thiserror::Error;
 
-/// Why the serving side did not do what was asked.
+/// The reason a data plane request was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error, Serialize, Deserialize)]
-pub enum Refusal {
-    /// No grant has this token: it never existed, or it was revoked.
+pub enum PeerRejection {
+    /// The token was never issued or has been revoked.
     #[error("unknown grant")]
     UnknownGrant,
-    /// The grant's lease ended before the transfer did; what arrived must not be used.
+    /// The grant expired before the transfer completed. Received data must be discarded.
     #[error("the grant has expired")]
     Expired,
-    /// A push was asked for and a pull was granted, or the other way round.
+    /// The request's direction differs from the grant's.
     #[error("the grant is for the other direction")]
     WrongDirection,
-    /// A page lies outside what was granted; counted from 0 in the batch.
-    #[error("page {page} is outside what was granted")]
+    /// A page is outside the granted ranges.
+    #[error("page {page} is outside the granted ranges")]
     NotGranted {
         /// Index of the first such page.
         page: u32,
     },
     /// The host has no such region.
     #[error("no such region")]
-    NoRegion,
+    UnknownRegion,
     /// A queue or a table is full; the same request may succeed later.
     #[error("busy")]
     Busy,
-    /// The two sides speak different versions of the data plane.
-    #[error("other version of the data plane")]
-    Version,
-    /// The request cannot be read.
+    /// The peers use different protocol versions.
+    #[error("data plane protocol version mismatch")]
+    VersionMismatch,
+    /// The message could not be decoded or violates the protocol.
     #[error("malformed request")]
     Malformed,
-    /// The way asked for (fd passing, UCX) is not offered on this connection.
-    #[error("not offered here")]
+    /// The connection does not support the requested mechanism (fd passing or UCX).
+    #[error("transport not offered on this connection")]
     NotOffered,
 }
 
-/// Why a transfer ended without its bytes. After any of them nothing touches the batch's pages any more, and the
-/// session takes the next batch.
+/// The reason a transfer failed. After any error, the batch's pages are no longer accessed and the
+/// session remains usable.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TransferError {
     /// No connection to the peer could be made.
     #[error("peer unreachable: {0}")]
     Unreachable(String),
-    /// The peer's process ended, or the connection to it broke.
-    #[error("peer gone")]
-    PeerGone,
-    /// The batch's own deadline passed; the peer may be frozen.
+    /// The peer exited or the connection broke.
+    #[error("peer disconnected")]
+    PeerDisconnected,
+    /// The batch timed out. The peer may be stalled.
     #[error("transfer timed out")]
     Timeout,
-    /// The caller cancelled it or dropped it.
+    /// The caller canceled or dropped the transfer.
     #[error("transfer cancelled")]
     Cancelled,
-    /// Bytes arrived that are not those that were promised.
-    #[error("checksum of page {page} differs")]
+    /// The data does not match the expected checksum.
+    #[error("checksum mismatch on page {page}")]
     Checksum {
         /// Index of the page, or of the first page of its group, in the batch.
         page: usize,
@@ -69,13 +67,13 @@ pub enum TransferError {
         /// Index of the page in the batch.
         page: usize,
     },
-    /// The serving side said no.
-    #[error("refused: {0}")]
-    Refused(#[from] Refusal),
-    /// This machine, or this region, cannot take part in this kind of transfer.
-    #[error("not possible here: {0}")]
+    /// The request was rejected.
+    #[error("rejected: {0}")]
+    Rejected(#[from] PeerRejection),
+    /// This machine or region does not support the transfer.
+    #[error("unsupported: {0}")]
     Unsupported(String),
-    /// The operating system failed a call on this side.
+    /// A local system or library call failed.
     #[error("local failure: {0}")]
     Local(String),
 }
@@ -90,7 +88,7 @@ impl From<std::io::Error> for TransferError {
     fn from(error: std::io::Error) -> Self {
         use std::io::ErrorKind as Kind;
         match error.kind() {
-            Kind::ConnectionReset | Kind::BrokenPipe | Kind::UnexpectedEof | Kind::ConnectionAborted => Self::PeerGone,
+            Kind::ConnectionReset | Kind::BrokenPipe | Kind::UnexpectedEof | Kind::ConnectionAborted => Self::PeerDisconnected,
             Kind::ConnectionRefused | Kind::HostUnreachable | Kind::NetworkUnreachable | Kind::NotFound => {
                 Self::Unreachable(error.to_string())
             }

@@ -1,6 +1,4 @@
-//! The data plane of one process: its host, its listeners and the transports that this machine has.
-//!
-//! Owned by the transfer agent; calls everything here. If it is dropped, its threads end and its peers see `PeerGone`.
+//! Data plane entry point: owns a process's regions, listeners and transports.
 
 use std::fs;
 use std::net::IpAddr;
@@ -11,96 +9,96 @@ use std::sync::Arc;
 use crate::Transport;
 use crate::batch::RegionId;
 use crate::selection;
-use crate::descriptor::Descriptor;
+use crate::descriptor::RegionDescriptor;
 use crate::descriptor::HostId;
 use crate::descriptor::TransportKind;
-use crate::descriptor::VERSION;
-use crate::error::Refusal;
+use crate::descriptor::PROTOCOL_VERSION;
+use crate::error::PeerRejection;
 use crate::error::TransferError;
 use crate::grant::GrantToken;
-use crate::grant::Grants;
+use crate::grant::GrantTable;
 use crate::host::Host;
-use crate::in_process::Mem;
+use crate::in_process::InProcessTransport;
 use crate::region::Region;
 use crate::server;
 use crate::session::Session;
-use crate::shm::Shm;
+use crate::shm::ShmTransport;
 use crate::sockets;
-use crate::tcp::Tcp;
-use crate::ucx::Ucx;
+use crate::tcp::TcpTransport;
+use crate::ucx::UcxTransport;
 use crate::ucx::UcxConfig;
 
-/// What a data plane needs to know.
+/// Data plane configuration.
 #[derive(Debug, Clone)]
 pub struct FabricConfig {
     /// 128 random bits, new for each start.
     pub host: HostId,
-    /// 128 random bits that open data connections.
-    pub door: GrantToken,
+    /// Random token that authorizes data connections.
+    pub connect_token: GrantToken,
     /// The owner's incarnation in the mesh.
     pub epoch: u64,
-    /// Where to listen for data connections; `None` for no TCP (and no UCX, which is set up over it).
+    /// Listen address. `None` disables incoming TCP, and UCX, which needs a TCP control connection.
     pub listen: Option<SocketAddr>,
-    /// The address that peers dial, when it is not the one listened on.
+    /// Address advertised to peers, if different from the listen address.
     pub advertise: Option<IpAddr>,
-    /// The transports to use, as far as this machine has them.
+    /// Transports to enable where available.
     pub transports: Vec<TransportKind>,
-    /// Which UCX, if `transports` names it.
+    /// Used if `transports` includes UCX.
     pub ucx: UcxConfig,
 }
 
 impl FabricConfig {
-    /// All transports, TCP on a port of 127.0.0.1 that the system chooses.
+    /// Enables all transports and listens on an ephemeral loopback port.
     #[must_use]
-    pub fn new(host: HostId, door: GrantToken) -> Self {
+    pub fn new(host: HostId, connect_token: GrantToken) -> Self {
         let listen = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
         let transports = vec![TransportKind::Mem, TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp];
-        Self { host, door, epoch: 0, listen, advertise: None, transports, ucx: UcxConfig::default() }
+        Self { host, connect_token, epoch: 0, listen, advertise: None, transports, ucx: UcxConfig::default() }
     }
 }
 
-/// The data plane of one process.
+/// The data plane of one process. Dropping it stops the server threads and disconnects peers.
 #[derive(Debug)]
 pub struct Fabric {
     host: Arc<Host>,
     epoch: u64,
-    machine: String,
+    boot_id: String,
     transports: Vec<Box<dyn Transport>>,
-    ucx: Result<String, String>,
+    ucx_version: Result<String, String>,
     listener: Option<std::thread::JoinHandle<()>>,
 }
 
-/// Names this boot of this machine; empty when it cannot be told.
-fn machine() -> String {
+/// Returns the kernel boot ID, or an empty string if it is unavailable.
+fn read_boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
 impl Fabric {
-    /// Starts it. `Local` when it cannot listen.
+    /// Starts the transports and listeners. Fails with `Local` if a listener cannot be bound.
     pub fn start(config: FabricConfig) -> Result<Self, TransferError> {
-        let host = Host::start(config.host, config.door)?;
-        let machine = machine();
-        let wants = |kind| config.transports.contains(&kind);
+        let host = Host::start(config.host, config.connect_token)?;
+        let boot_id = read_boot_id();
+        let is_enabled = |kind| config.transports.contains(&kind);
         let mut transports: Vec<Box<dyn Transport>> = Vec::new();
-        if wants(TransportKind::Mem) {
-            transports.push(Box::new(Mem));
+        if is_enabled(TransportKind::Mem) {
+            transports.push(Box::new(InProcessTransport));
         }
-        let local =
-            wants(TransportKind::Shm).then(|| sockets::listen_local(&sockets::local_name(host.id))).transpose()?;
-        if wants(TransportKind::Shm) {
-            transports.push(Box::new(Shm::new(host.id, &machine)));
+        let unix_listener =
+            is_enabled(TransportKind::Shm).then(|| sockets::listen_unix(&sockets::unix_socket_name(host.id))).transpose()?;
+        if is_enabled(TransportKind::Shm) {
+            transports.push(Box::new(ShmTransport::new(host.id, &boot_id)));
         }
-        let dialled = wants(TransportKind::Tcp) || wants(TransportKind::Ucx);
-        let tcp = config.listen.filter(|_| dialled).map(TcpListener::bind).transpose()?;
+        let needs_tcp = is_enabled(TransportKind::Tcp) || is_enabled(TransportKind::Ucx);
+        let tcp = config.listen.filter(|_| needs_tcp).map(TcpListener::bind).transpose()?;
         if let Some(listener) = &tcp {
             listener.set_nonblocking(true)?;
         }
-        let advertised = tcp.as_ref().and_then(|listener| server::advertised(listener, config.advertise));
-        let (mut lanes, mut ucx) = (None, Err("not asked for".to_owned()));
-        if let Some(control) = advertised.filter(|_| wants(TransportKind::Ucx)) {
-            ucx = match Ucx::start(&host, &config.ucx, control, &machine) {
+        let advertised = tcp.as_ref().and_then(|listener| server::advertised_addr(listener, config.advertise));
+        let (mut backend, mut ucx_version) = (None, Err("not enabled".to_owned()));
+        if let Some(control) = advertised.filter(|_| is_enabled(TransportKind::Ucx)) {
+            ucx_version = match UcxTransport::start(&host, &config.ucx, control, &boot_id) {
                 Ok(started) => {
-                    lanes = Some(started.lanes());
+                    backend = Some(started.server_backend());
                     let version = started.version();
                     transports.push(Box::new(started));
                     Ok(version)
@@ -108,12 +106,12 @@ impl Fabric {
                 Err(error) => Err(error.to_string()),
             };
         }
-        if wants(TransportKind::Tcp) {
-            transports.push(Box::new(Tcp { advertised }));
+        if is_enabled(TransportKind::Tcp) {
+            transports.push(Box::new(TcpTransport { advertised }));
         }
-        let listens = tcp.is_some() || local.is_some();
-        let listener = listens.then(|| server::start(&host, tcp, local, lanes)).transpose()?;
-        Ok(Self { host, epoch: config.epoch, machine, transports, ucx, listener })
+        let has_listener = tcp.is_some() || unix_listener.is_some();
+        let listener = has_listener.then(|| server::start(&host, tcp, unix_listener, backend)).transpose()?;
+        Ok(Self { host, epoch: config.epoch, boot_id, transports, ucx_version, listener })
     }
 
     /// Whether the listener thread has exited, so that peers can no longer connect.
@@ -122,64 +120,65 @@ impl Fabric {
         self.listener.as_ref().is_some_and(std::thread::JoinHandle::is_finished)
     }
 
-    /// What peers may touch.
+    /// The grants that control peer access to registered regions.
     #[must_use]
-    pub fn grants(&self) -> &Arc<Grants> {
+    pub fn grants(&self) -> &Arc<GrantTable> {
         &self.host.grants
     }
 
-    /// The transports of this machine, best first.
+    /// Available transports, in order of preference.
     #[must_use]
     pub fn kinds(&self) -> Vec<TransportKind> {
         self.transports.iter().map(|transport| transport.kind()).collect()
     }
 
-    /// The version of the UCX in use, or in one line why there is none.
-    pub fn ucx(&self) -> Result<&str, &str> {
-        self.ucx.as_deref().map_err(String::as_str)
+    /// Returns the loaded UCX version, or the reason UCX is unavailable.
+    pub fn ucx_version(&self) -> Result<&str, &str> {
+        self.ucx_version.as_deref().map_err(String::as_str)
     }
 
-    /// Makes a region known to peers. Without a grant they can do nothing with it.
+    /// Registers a region with all transports. Peers need a grant to access it.
     pub fn register(&self, region: &Region) -> Result<RegionId, TransferError> {
         let id = self.host.register(region)?;
         self.transports.iter().try_for_each(|transport| transport.register(id, region))?;
         Ok(id)
     }
 
-    /// What a peer needs to reach a region; `layout` is the digest of the layout of its blocks.
-    pub fn describe(&self, region: RegionId, layout: u64) -> Result<Descriptor, TransferError> {
-        let memory = self.host.region(region).ok_or(Refusal::NoRegion)?;
-        Ok(Descriptor {
-            version: VERSION,
+    /// Builds the descriptor that a peer needs to access `region`.
+    pub fn describe(&self, region: RegionId, layout_digest: u64) -> Result<RegionDescriptor, TransferError> {
+        let memory = self.host.region(region).ok_or(PeerRejection::UnknownRegion)?;
+        Ok(RegionDescriptor {
+            version: PROTOCOL_VERSION,
             host: self.host.id,
             epoch: self.epoch,
-            machine: self.machine.clone(),
+            boot_id: self.boot_id.clone(),
             region,
             len: memory.len() as u64,
-            layout,
-            door: self.host.door,
+            layout_digest,
+            connect_token: self.host.connect_token,
             offers: self.transports.iter().filter_map(|transport| transport.offer(region)).collect(),
         })
     }
 
-    /// A session over one transport. `Unsupported` when this machine has it not, `Unreachable` when the peer has it not.
-    pub fn connect(&self, peer: &Descriptor, kind: TransportKind) -> Result<Session, TransferError> {
-        if peer.version != VERSION {
-            return Err(Refusal::Version.into());
+    /// Opens a session over `kind`. Fails with `Unsupported` if this host lacks the transport, or
+    /// `Unreachable` if the peer does.
+    pub fn connect(&self, peer: &RegionDescriptor, kind: TransportKind) -> Result<Session, TransferError> {
+        if peer.version != PROTOCOL_VERSION {
+            return Err(PeerRejection::VersionMismatch.into());
         }
         let transport = self.transports.iter().find(|transport| transport.kind() == kind);
-        transport.ok_or_else(|| TransferError::Unsupported(format!("no transport {kind} here")))?.connect(peer)
+        transport.ok_or_else(|| TransferError::Unsupported(format!("transport {kind} is not available")))?.connect(peer)
     }
 
-    /// A session over the fastest of the transports that both sides have, measured now. Blocks, at most
-    /// [`super::PROBE_LIMIT`] for each transport.
-    pub fn choose(&self, peer: &Descriptor) -> Result<Session, TransferError> {
-        selection::choose(self, peer)
+    /// Probes the transports both peers support and returns a session over the fastest. Blocks for
+    /// up to [`super::PROBE_TIMEOUT`] per transport.
+    pub fn connect_fastest(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
+        selection::connect_fastest(self, peer)
     }
 }
 
 impl Drop for Fabric {
     fn drop(&mut self) {
-        self.host.stop.now();
+        self.host.shutdown.trigger();
     }
 }

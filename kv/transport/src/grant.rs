@@ -1,7 +1,4 @@
-//! What peers may touch: grants, and the check of every offset and length against them.
-//!
-//! Called by the transfer agent (issue, renew, revoke) and by every serving path, whatever the transport.
-//! Pure but for its lock: time is an argument. Bounds: `GRANTS_MAX` grants.
+//! Access control for regions: time-limited grants on byte ranges, checked for every transport.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,97 +15,97 @@ use serde::Serialize;
 
 use crate::batch::Direction;
 use crate::batch::RegionId;
-use crate::error::Refusal;
+use crate::error::PeerRejection;
 use crate::range_lock::RangeSet;
 
-/// Grants of one host at most, those included that ended while a peer still used them.
-pub const GRANTS_MAX: usize = 65_536;
+/// Maximum grants per host, including expired or revoked grants that are still in use.
+pub const MAX_GRANTS: usize = 65_536;
 
-/// 128 random bits that stand for a grant. Whoever has them has the right: they travel over authenticated links only.
+/// Random 128-bit bearer token for a grant. Distribute it only over authenticated links.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GrantToken(pub [u8; 16]);
 
 impl fmt::Debug for GrantToken {
     /// Shows a fingerprint, never the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GrantToken(#{:08x})", crate::checksum::page_sum(&self.0) as u32)
+        write!(f, "GrantToken(#{:08x})", crate::checksum::page_checksum(&self.0) as u32)
     }
 }
 
-/// The right of one peer to move some bytes until some time.
+/// Time-limited permission for a peer to read or write byte ranges of a region.
 #[derive(Debug, Clone)]
 pub struct Grant {
-    /// Names it on the wire.
+    /// Identifies the grant in requests.
     pub token: GrantToken,
-    /// Seen from the peer: `Pull` lets it read, `Push` lets it write.
+    /// `Pull` lets the peer read; `Push` lets it write.
     pub direction: Direction,
-    /// The region.
+    /// The region that contains `ranges`.
     pub region: RegionId,
     /// Byte ranges of the region, in any order.
     pub ranges: Vec<Range<u64>>,
-    /// When the lease ends.
+    /// Lease expiry time.
     pub expires: Instant,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct GrantEntry {
     direction: Direction,
     region: RegionId,
     ranges: RangeSet,
     expires: Instant,
-    uses: usize,
+    in_flight: usize,
     revoked: bool,
 }
 
 /// The grants of one host.
 #[derive(Debug, Default)]
-pub struct Grants {
-    table: Mutex<HashMap<GrantToken, Entry>>,
+pub struct GrantTable {
+    table: Mutex<HashMap<GrantToken, GrantEntry>>,
 }
 
-impl Entry {
-    fn covers(&self, at: u64, len: u64) -> bool {
-        at.checked_add(len).is_some_and(|end| self.ranges.covers(&(at..end)))
+impl GrantEntry {
+    fn covers(&self, offset: u64, len: u64) -> bool {
+        offset.checked_add(len).is_some_and(|end| self.ranges.covers(&(offset..end)))
     }
 
-    fn alive(&self, now: Instant) -> Result<(), Refusal> {
+    fn check_valid(&self, now: Instant) -> Result<(), PeerRejection> {
         match (self.revoked, self.expires <= now) {
-            (true, _) => Err(Refusal::UnknownGrant),
-            (false, true) => Err(Refusal::Expired),
+            (true, _) => Err(PeerRejection::UnknownGrant),
+            (false, true) => Err(PeerRejection::Expired),
             (false, false) => Ok(()),
         }
     }
 }
 
-impl Grants {
-    /// A table without grants.
+impl GrantTable {
+    /// Creates an empty table.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    fn table(&self) -> MutexGuard<'_, HashMap<GrantToken, Entry>> {
+    fn table(&self) -> MutexGuard<'_, HashMap<GrantToken, GrantEntry>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a grant valid; `Busy` when the table is full, also when its token is taken.
-    pub fn issue(&self, grant: Grant) -> Result<(), Refusal> {
+    /// Adds a grant. Fails with `Busy` if the table is full or the token already exists.
+    pub fn issue(&self, grant: Grant) -> Result<(), PeerRejection> {
         let mut table = self.table();
-        if table.len() >= GRANTS_MAX || table.contains_key(&grant.token) {
-            return Err(Refusal::Busy);
+        if table.len() >= MAX_GRANTS || table.contains_key(&grant.token) {
+            return Err(PeerRejection::Busy);
         }
         let Grant { token, direction, region, ranges, expires } = grant;
         table.insert(
             token,
-            Entry { direction, region, ranges: RangeSet::union(ranges), expires, uses: 0, revoked: false },
+            GrantEntry { direction, region, ranges: RangeSet::union(ranges), expires, in_flight: 0, revoked: false },
         );
         Ok(())
     }
 
-    /// Moves the end of a lease; false when it has ended already or never was.
+    /// Sets a new expiry time. Returns `false` if the grant is unknown, revoked or expired.
     pub fn renew(&self, token: GrantToken, expires: Instant, now: Instant) -> bool {
         match self.table().get_mut(&token) {
-            Some(entry) if entry.alive(now).is_ok() => {
+            Some(entry) if entry.check_valid(now).is_ok() => {
                 entry.expires = expires;
                 true
             }
@@ -116,104 +113,102 @@ impl Grants {
         }
     }
 
-    /// Ends a grant. Returns the transfers that still use it: until [`Grants::in_flight`] says 0, its pages may still
-    /// be read (pull) or written (push) by the peer and must not be reused.
+    /// Revokes a grant and returns the number of transfers still using it. The pages must not be
+    /// reused until [`GrantTable::in_flight`] returns 0.
     pub fn revoke(&self, token: GrantToken) -> usize {
         let mut table = self.table();
         let Some(entry) = table.get_mut(&token) else { return 0 };
         entry.revoked = true;
-        let uses = entry.uses;
-        if uses == 0 {
+        let in_flight = entry.in_flight;
+        if in_flight == 0 {
             table.remove(&token);
         }
-        uses
+        in_flight
     }
 
-    /// Transfers that use a grant now.
+    /// Number of transfers currently using the grant.
     #[must_use]
     pub fn in_flight(&self, token: GrantToken) -> usize {
-        self.table().get(&token).map_or(0, |entry| entry.uses)
+        self.table().get(&token).map_or(0, |entry| entry.in_flight)
     }
 
-    /// Removes grants that expired and that nobody uses; returns their tokens.
-    pub fn sweep(&self, now: Instant) -> Vec<GrantToken> {
+    /// Removes expired, unused grants and returns their tokens.
+    pub fn remove_expired(&self, now: Instant) -> Vec<GrantToken> {
         let mut table = self.table();
-        let over = |entry: &Entry| entry.uses == 0 && entry.expires <= now;
-        let gone: Vec<GrantToken> = table.iter().filter(|(_, entry)| over(entry)).map(|(token, _)| *token).collect();
-        for token in &gone {
+        let is_removable = |entry: &GrantEntry| entry.in_flight == 0 && entry.expires <= now;
+        let expired: Vec<GrantToken> = table.iter().filter(|(_, entry)| is_removable(entry)).map(|(token, _)| *token).collect();
+        for token in &expired {
             table.remove(token);
         }
-        gone
+        expired
     }
 
-    /// Grants in the table.
+    /// Number of grants in the table.
     #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a count for gauges")]
     pub fn len(&self) -> usize {
         self.table().len()
     }
 
-    /// Checks a request against its grant and notes one use more until the guard is dropped.
-    ///
-    /// `pages` are (offset, length) in the region.
-    pub(crate) fn admit(
+    /// Checks `pages` (offset, length) against the grant, which stays in use until the guard is
+    /// dropped.
+    pub(crate) fn authorize(
         self: &Arc<Self>,
-        ask: Ask,
+        access: AccessRequest,
         pages: impl IntoIterator<Item = (u64, u32)>,
         now: Instant,
-    ) -> Result<Use, Refusal> {
+    ) -> Result<GrantGuard, PeerRejection> {
         let mut table = self.table();
-        let entry = table.get_mut(&ask.token).ok_or(Refusal::UnknownGrant)?;
-        entry.alive(now)?;
-        if entry.direction != ask.direction {
-            return Err(Refusal::WrongDirection);
+        let entry = table.get_mut(&access.token).ok_or(PeerRejection::UnknownGrant)?;
+        entry.check_valid(now)?;
+        if entry.direction != access.direction {
+            return Err(PeerRejection::WrongDirection);
         }
-        if entry.region != ask.region {
-            return Err(Refusal::NoRegion);
+        if entry.region != access.region {
+            return Err(PeerRejection::UnknownRegion);
         }
-        let outside = pages.into_iter().position(|(at, len)| !entry.covers(at, u64::from(len)));
-        if let Some(page) = outside {
-            return Err(Refusal::NotGranted { page: u32::try_from(page).unwrap_or(u32::MAX) });
+        let first_denied = pages.into_iter().position(|(offset, len)| !entry.covers(offset, u64::from(len)));
+        if let Some(page) = first_denied {
+            return Err(PeerRejection::NotGranted { page: u32::try_from(page).unwrap_or(u32::MAX) });
         }
-        entry.uses += 1;
-        Ok(Use { grants: Arc::clone(self), token: ask.token })
+        entry.in_flight += 1;
+        Ok(GrantGuard { grants: Arc::clone(self), token: access.token })
     }
 }
 
-/// What a request names.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ask {
+pub(crate) struct AccessRequest {
     pub(crate) token: GrantToken,
     pub(crate) direction: Direction,
     pub(crate) region: RegionId,
 }
 
-/// One transfer that uses a grant.
+/// Counts as one in-flight transfer on a grant until dropped.
 #[derive(Debug)]
-pub(crate) struct Use {
-    grants: Arc<Grants>,
+pub(crate) struct GrantGuard {
+    grants: Arc<GrantTable>,
     token: GrantToken,
 }
 
-impl Use {
-    /// Whether the lease still runs.
-    pub(crate) fn alive(&self, now: Instant) -> Result<(), Refusal> {
-        self.grants.table().get(&self.token).ok_or(Refusal::UnknownGrant)?.alive(now)
+impl GrantGuard {
+    /// Fails if the grant has expired or been revoked.
+    pub(crate) fn check_valid(&self, now: Instant) -> Result<(), PeerRejection> {
+        self.grants.table().get(&self.token).ok_or(PeerRejection::UnknownGrant)?.check_valid(now)
     }
 
-    /// How much of the lease is left, as far as is known now: it may be renewed or revoked.
-    pub(crate) fn left(&self, now: Instant) -> Duration {
+    /// Time until expiry, unless the grant is renewed or revoked first.
+    pub(crate) fn remaining(&self, now: Instant) -> Duration {
         let table = self.grants.table();
         table.get(&self.token).map_or(Duration::ZERO, |entry| entry.expires.saturating_duration_since(now))
     }
 }
 
-impl Drop for Use {
+impl Drop for GrantGuard {
     fn drop(&mut self) {
         let mut table = self.grants.table();
         let Some(entry) = table.get_mut(&self.token) else { return };
-        entry.uses = entry.uses.saturating_sub(1);
-        if entry.uses == 0 && entry.revoked {
+        entry.in_flight = entry.in_flight.saturating_sub(1);
+        if entry.in_flight == 0 && entry.revoked {
             table.remove(&self.token);
         }
     }

@@ -1,7 +1,7 @@
-//! The serving side of a process: its regions, its grants, its door, and whether it still runs.
+//! Server-side data plane state: regions, grants and the shutdown signal.
 //!
-//! Owned by the fabric; read by every serving path. The table of hosts in this process is what `mem` connects through.
-//! Bounds: `REGIONS_MAX` regions; regions stay registered until the host ends, because peers name them by number.
+//! Peers refer to regions by index, so regions stay registered for the host's lifetime. The `mem`
+//! transport finds its peers in a process-wide host registry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,93 +19,92 @@ use std::time::Instant;
 use crate::batch::Direction;
 use crate::batch::RegionId;
 use crate::descriptor::HostId;
-use crate::error::Refusal;
+use crate::error::PeerRejection;
 use crate::error::TransferError;
-use crate::grant::Ask;
+use crate::grant::AccessRequest;
 use crate::grant::Grant;
 use crate::grant::GrantToken;
-use crate::grant::Grants;
-use crate::grant::Use;
+use crate::grant::GrantTable;
+use crate::grant::GrantGuard;
 use crate::region::Region;
-use crate::poll::Bounds;
-use crate::poll::Kick;
+use crate::poll::WaitContext;
+use crate::poll::WakeEvent;
 
-/// Regions of one host at most.
-pub const REGIONS_MAX: usize = 256;
-/// The region that a peer may read with the door token alone, to measure the way.
-pub const PROBE: RegionId = RegionId(u32::MAX);
-/// Bytes of the probe region.
+/// Maximum number of regions per host.
+pub const MAX_REGIONS: usize = 256;
+/// Region for bandwidth probes, readable with the connect token.
+pub const PROBE_REGION: RegionId = RegionId(u32::MAX);
+/// Size of the probe region in bytes.
 pub const PROBE_BYTES: usize = 1 << 20;
 
 static HOSTS: LazyLock<Mutex<HashMap<u128, Weak<Host>>>> = LazyLock::new(Mutex::default);
 
-/// One data plane's serving side.
+/// State shared by a fabric's server threads.
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) id: HostId,
-    pub(crate) door: GrantToken,
-    pub(crate) grants: Arc<Grants>,
-    pub(crate) stop: Stop,
+    pub(crate) connect_token: GrantToken,
+    pub(crate) grants: Arc<GrantTable>,
+    pub(crate) shutdown: ShutdownSignal,
     regions: RwLock<Vec<Region>>,
     probe: Region,
 }
 
-/// Ends all threads of a host.
+/// Stops all server threads of a host.
 #[derive(Debug)]
-pub(crate) struct Stop {
-    kick: Kick,
-    stopped: AtomicBool,
+pub(crate) struct ShutdownSignal {
+    wake_event: WakeEvent,
+    triggered: AtomicBool,
 }
 
-impl Stop {
-    pub(crate) fn now(&self) {
-        self.stopped.store(true, Ordering::Release);
-        self.kick.now();
+impl ShutdownSignal {
+    pub(crate) fn trigger(&self) {
+        self.triggered.store(true, Ordering::Release);
+        self.wake_event.notify();
     }
 
-    pub(crate) fn stopped(&self) -> bool {
-        self.stopped.load(Ordering::Acquire)
+    pub(crate) fn is_triggered(&self) -> bool {
+        self.triggered.load(Ordering::Acquire)
     }
 
-    /// Bounds of a wait that ends with the host, at the latest after `within`.
-    pub(crate) fn bounds(&self, within: Option<Duration>) -> Serving<'_> {
-        Serving { stop: self, until: within.map(|within| Instant::now() + within), soon: false }
+    pub(crate) fn wait_context(&self, timeout: Option<Duration>) -> ServerWaitContext<'_> {
+        ServerWaitContext { shutdown: self, deadline: timeout.map(|timeout| Instant::now() + timeout), spin: false }
     }
 }
 
-/// See [`Stop::bounds`].
+/// Ends a server-side wait on shutdown or at an optional deadline.
 #[derive(Debug)]
-pub(crate) struct Serving<'a> {
-    stop: &'a Stop,
-    until: Option<Instant>,
-    soon: bool,
+pub(crate) struct ServerWaitContext<'a> {
+    shutdown: &'a ShutdownSignal,
+    deadline: Option<Instant>,
+    spin: bool,
 }
 
-impl Serving<'_> {
-    /// The same, where what is waited for is likely to come in a moment.
-    pub(crate) fn soon(self) -> Self {
-        Self { soon: true, ..self }
+impl ServerWaitContext<'_> {
+    /// Spins before sleeping, for data that is expected immediately.
+    pub(crate) fn with_spin(self) -> Self {
+        Self { spin: true, ..self }
     }
 }
 
-impl Bounds for Serving<'_> {
-    fn kick(&self) -> &Kick {
-        &self.stop.kick
+impl WaitContext for ServerWaitContext<'_> {
+    fn wake_event(&self) -> &WakeEvent {
+        &self.shutdown.wake_event
     }
 
-    fn until(&self) -> Option<Instant> {
-        self.until
+    fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
-    fn halted(&self) -> Result<(), TransferError> {
-        if self.stop.stopped() {
+    fn check_active(&self) -> Result<(), TransferError> {
+        if self.shutdown.is_triggered() {
             return Err(TransferError::Cancelled);
         }
-        if self.until.is_some_and(|until| Instant::now() >= until) { Err(TransferError::Timeout) } else { Ok(()) }
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) { Err(TransferError::Timeout) } else { Ok(()) }
     }
 
-    fn soon(&self) -> bool {
-        self.soon
+    fn should_spin(&self) -> bool {
+        self.spin
     }
 }
 
@@ -114,52 +113,51 @@ fn hosts() -> MutexGuard<'static, HashMap<u128, Weak<Host>>> {
 }
 
 impl Host {
-    /// A host without regions, which this process's other hosts can find.
-    pub(crate) fn start(id: HostId, door: GrantToken) -> Result<Arc<Self>, TransferError> {
+    /// Creates a host and adds it to the process-wide registry.
+    pub(crate) fn start(id: HostId, connect_token: GrantToken) -> Result<Arc<Self>, TransferError> {
         let probe = Region::shared("starling-kv-probe", PROBE_BYTES)?;
         probe.populate()?;
-        let grants = Arc::new(Grants::new());
+        let grants = Arc::new(GrantTable::new());
         let (direction, ranges) = (Direction::Pull, std::iter::once(0..PROBE_BYTES as u64).collect());
         let century = Duration::from_secs(100 * 365 * 86_400);
-        grants.issue(Grant { token: door, direction, region: PROBE, ranges, expires: Instant::now() + century })?;
-        let stop = Stop { kick: Kick::new()?, stopped: AtomicBool::new(false) };
-        let host = Arc::new(Self { id, door, grants, stop, regions: RwLock::default(), probe });
+        grants.issue(Grant { token: connect_token, direction, region: PROBE_REGION, ranges, expires: Instant::now() + century })?;
+        let shutdown = ShutdownSignal { wake_event: WakeEvent::new()?, triggered: AtomicBool::new(false) };
+        let host = Arc::new(Self { id, connect_token, grants, shutdown, regions: RwLock::default(), probe });
         let mut hosts = hosts();
         hosts.retain(|_, host| host.strong_count() > 0);
         hosts.insert(id.0, Arc::downgrade(&host));
         Ok(host)
     }
 
-    /// A host of this process that still runs.
+    /// Looks up a running host in this process.
     pub(crate) fn find(id: HostId) -> Option<Arc<Self>> {
-        hosts().get(&id.0).and_then(Weak::upgrade).filter(|host| !host.stop.stopped())
+        hosts().get(&id.0).and_then(Weak::upgrade).filter(|host| !host.shutdown.is_triggered())
     }
 
-    /// Adds a region.
     pub(crate) fn register(&self, region: &Region) -> Result<RegionId, TransferError> {
         let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
-        if regions.len() >= REGIONS_MAX {
-            return Err(Refusal::Busy.into());
+        if regions.len() >= MAX_REGIONS {
+            return Err(PeerRejection::Busy.into());
         }
         regions.push(region.clone());
         Ok(RegionId(regions.len() as u32 - 1))
     }
 
-    /// A region by its number.
     pub(crate) fn region(&self, id: RegionId) -> Option<Region> {
-        if id == PROBE {
+        if id == PROBE_REGION {
             return Some(self.probe.clone());
         }
         self.regions.read().unwrap_or_else(PoisonError::into_inner).get(id.0 as usize).cloned()
     }
 
-    /// The one gate for every transport: the region and a use of the grant, or why not.
-    pub(crate) fn admit(&self, ask: Ask, pages: &[(u64, u32)]) -> Result<(Region, Use), Refusal> {
-        let granted = self.grants.admit(ask, pages.iter().copied(), Instant::now())?;
-        let region = self.region(ask.region).ok_or(Refusal::NoRegion)?;
-        match pages.iter().position(|(at, len)| !region.holds(*at, u64::from(*len))) {
-            Some(page) => Err(Refusal::NotGranted { page: u32::try_from(page).unwrap_or(u32::MAX) }),
-            None => Ok((region, granted)),
+    /// Checks a request against its grant and the region's bounds. All transports go through this
+    /// check.
+    pub(crate) fn authorize(&self, access: AccessRequest, pages: &[(u64, u32)]) -> Result<(Region, GrantGuard), PeerRejection> {
+        let grant = self.grants.authorize(access, pages.iter().copied(), Instant::now())?;
+        let region = self.region(access.region).ok_or(PeerRejection::UnknownRegion)?;
+        match pages.iter().position(|(offset, len)| !region.contains(*offset, u64::from(*len))) {
+            Some(page) => Err(PeerRejection::NotGranted { page: u32::try_from(page).unwrap_or(u32::MAX) }),
+            None => Ok((region, grant)),
         }
     }
 }

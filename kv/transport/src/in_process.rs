@@ -1,6 +1,4 @@
-//! The transport between two hosts of one process.
-//!
-//! Called by the fabric; calls the peer's gate and copies. Never: goes around a grant, though it could.
+//! In-process transport. Enforces grants like the other transports.
 
 use std::sync::Arc;
 use std::sync::Weak;
@@ -10,27 +8,27 @@ use crate::Transport;
 use crate::batch::Batch;
 use crate::batch::Direction;
 use crate::batch::RegionId;
-use crate::batch::Verifier;
+use crate::batch::ChecksumVerifier;
 use crate::copy;
-use crate::descriptor::Descriptor;
-use crate::descriptor::Offer;
+use crate::descriptor::RegionDescriptor;
+use crate::descriptor::TransportOffer;
 use crate::descriptor::TransportKind;
 use crate::error::TransferError;
-use crate::grant::Ask;
+use crate::grant::AccessRequest;
 use crate::host::Host;
 use crate::region::Region;
 use crate::session::Session;
-use crate::session::Wire;
-use crate::transfer::Progress;
+use crate::session::TransportClient;
+use crate::transfer::TransferProgress;
 
-/// Pages between two looks at deadline, cancellation and lease.
-const LOOK_EVERY: usize = 16;
+/// Pages copied between deadline, cancellation and lease checks.
+const CHECK_INTERVAL_PAGES: usize = 16;
 
-/// Reaches hosts of this process.
+/// Transport between hosts in the same process.
 #[derive(Debug)]
-pub struct Mem;
+pub struct InProcessTransport;
 
-impl Transport for Mem {
+impl Transport for InProcessTransport {
     fn kind(&self) -> TransportKind {
         TransportKind::Mem
     }
@@ -39,46 +37,45 @@ impl Transport for Mem {
         Ok(())
     }
 
-    fn offer(&self, _: RegionId) -> Option<Offer> {
-        Some(Offer { kind: TransportKind::Mem, address: String::new() })
+    fn offer(&self, _: RegionId) -> Option<TransportOffer> {
+        Some(TransportOffer { kind: TransportKind::Mem, address: String::new() })
     }
 
-    fn connect(&self, peer: &Descriptor) -> Result<Session, TransferError> {
+    fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         let host = Host::find(peer.host);
-        let host = host.ok_or_else(|| TransferError::Unreachable("the peer is another process".to_owned()))?;
-        Session::start(TransportKind::Mem, peer.host, MemWire { host: Arc::downgrade(&host) })
+        let host = host.ok_or_else(|| TransferError::Unreachable("peer is not in this process".to_owned()))?;
+        Session::start(TransportKind::Mem, peer.host, InProcessClient { host: Arc::downgrade(&host) })
     }
 }
 
-struct MemWire {
+struct InProcessClient {
     host: Weak<Host>,
 }
 
-impl Wire for MemWire {
-    fn run(&mut self, batch: &Batch, progress: &Progress) -> Result<(), TransferError> {
-        let host = self.host.upgrade().filter(|host| !host.stop.stopped()).ok_or(TransferError::PeerGone)?;
+impl TransportClient for InProcessClient {
+    fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
+        let host = self.host.upgrade().filter(|host| !host.shutdown.is_triggered()).ok_or(TransferError::PeerDisconnected)?;
         let pages: Vec<(u64, u32)> = batch.pages.iter().map(|page| (page.remote, page.len)).collect();
-        let ask = Ask { token: batch.grant, direction: batch.direction, region: batch.remote };
-        let (remote, granted) = host.admit(ask, &pages)?;
+        let access = AccessRequest { token: batch.grant, direction: batch.direction, region: batch.remote };
+        let (remote, grant) = host.authorize(access, &pages)?;
         copy_pages(batch, &remote, progress, || {
-            if host.stop.stopped() {
-                return Err(TransferError::PeerGone);
+            if host.shutdown.is_triggered() {
+                return Err(TransferError::PeerDisconnected);
             }
-            Ok(granted.alive(Instant::now())?)
+            Ok(grant.check_valid(Instant::now())?)
         })
     }
 }
 
-/// Copies all pages of a batch between two mappings of this process. `look` is asked now and then, and at the end,
-/// whether the transfer still stands.
+/// Copies a batch between two local mappings, calling `check_lease` periodically and at the end.
 pub(crate) fn copy_pages(
     batch: &Batch,
     remote: &Region,
-    progress: &Progress,
-    mut look: impl FnMut() -> Result<(), TransferError>,
+    progress: &TransferProgress,
+    mut check_lease: impl FnMut() -> Result<(), TransferError>,
 ) -> Result<(), TransferError> {
-    // Two transfers can deadlock only if a lease has ended, which `look` detects.
-    let mut keep_waiting = || progress.halted().and_then(|()| look());
+    // Two transfers can deadlock only if a lease has ended, which `check_lease` detects.
+    let mut keep_waiting = || progress.check_active().and_then(|()| check_lease());
     let _guards = match batch.direction {
         Direction::Pull => [
             batch.local.lock_while(Vec::new(), batch.local_ranges(), &mut keep_waiting)?,
@@ -89,27 +86,28 @@ pub(crate) fn copy_pages(
             batch.local.lock_while(batch.local_ranges(), Vec::new(), &mut keep_waiting)?,
         ],
     };
-    let mut verifier = Verifier::new(&batch.checksums, batch.pages.len());
-    let mut good = 0;
+    let mut verifier = ChecksumVerifier::new(&batch.checksums, batch.pages.len());
+    let mut verified = 0;
     for (index, page) in batch.pages.iter().enumerate() {
-        if index % LOOK_EVERY == 0 {
-            progress.halted()?;
-            look()?;
+        if index % CHECK_INTERVAL_PAGES == 0 {
+            progress.check_active()?;
+            check_lease()?;
             copy::fence();
-            progress.advance(good);
+            progress.advance(verified);
         }
-        let ends = (batch.local.at(page.local, u64::from(page.len)), remote.at(page.remote, u64::from(page.len)));
-        let (Some(local), Some(remote)) = ends else { return Err(TransferError::OutOfBounds { page: index }) };
+        let pointers = (batch.local.ptr_at(page.local, u64::from(page.len)), remote.ptr_at(page.remote, u64::from(page.len)));
+        let (Some(local), Some(remote)) = pointers else { return Err(TransferError::OutOfBounds { page: index }) };
         let (from, to) = match batch.direction {
             Direction::Pull => (remote, local),
             Direction::Push => (local, remote),
         };
-        // SAFETY: both ranges are in bounds; `_guards` locks `from` for reading and `to` for writing.
-        let sum = unsafe { copy::page(from, to, page.len as usize, verifier.wanted()) };
-        good = verifier.next(sum)?;
+        // SAFETY: both ranges are in bounds; `_guards` locks `from` for reading and `to` for
+        // writing.
+        let checksum = unsafe { copy::copy_page(from, to, page.len as usize, verifier.is_enabled()) };
+        verified = verifier.verify_next(checksum)?;
     }
     copy::fence();
-    look()?;
-    progress.advance(good);
+    check_lease()?;
+    progress.advance(verified);
     Ok(())
 }

@@ -1,25 +1,24 @@
-//! Moves the bytes of KV blocks between memories: within a process, between processes, between machines.
+//! KV transfer data plane: copies pages within a process, between processes and between machines.
 //!
-//! Called by the transfer agent and by tiers; calls the operating system. It knows pages and grants, not blocks, requests
-//! or peers' names. Who moves what when is the agent's; which block is free is the pool's.
+//! # Transfer flow
 //!
-//! How a transfer goes:
+//! 1. Each process starts a [`Fabric`], registers its KV memory as a [`Region`] and sends the
+//!    [`RegionDescriptor`] to its peer over the authenticated link.
+//! 2. The owner pins the blocks and issues a [`Grant`], a time-limited permission to read or write
+//!    byte ranges. It sends the token and offsets over the link.
+//! 3. The peer connects once ([`Fabric::connect_fastest`]) and submits a [`Batch`] of [`Page`]s to
+//!    the [`Session`]. The owner checks every range against the grant on all transports.
+//! 4. Once the [`Transfer`] resolves, its local pages are no longer accessed. The owner checks
+//!    [`GrantTable::in_flight`] before reusing its own pages.
 //!
-//! 1. Each process starts a [`Fabric`], registers its KV memory as a [`Region`] and sends the [`Descriptor`] to a peer over
-//!    the authenticated link.
-//! 2. The owner of blocks pins them and issues a [`Grant`]: a token, a direction, byte ranges, the end of a lease. Token and
-//!    offsets go to the peer over the link.
-//! 3. The peer connects once ([`Fabric::choose`]) and posts a [`Batch`] of [`Page`]s to the [`Session`]. The serving side
-//!    compares every offset and length with the grant, whatever the transport, before a byte moves.
-//! 4. The [`Transfer`] is awaited, watched page by page, or cancelled. When it resolves, nothing touches its pages any
-//!    more on this side; the owner's [`Grants::in_flight`] says so for the other.
+//! Each session runs on its own thread, so the crate needs no async runtime and copies never block
+//! a runtime worker.
 //!
-//! Threads, not a runtime: each session has one thread that sleeps while idle, and a transfer is a future of its own, so
-//! the crate needs no tokio and copies never hold a runtime's worker.
+//! # Security
 //!
-//! What is trusted: the door token and grant tokens are 128 random bits that travel over authenticated links only. The
-//! bytes of this plane are not encrypted. A peer that maps a region (`shm`) or holds its UCX key could read more than its
-//! grant names if its own code were hostile; `tcp` gives nothing beyond the grant. See each transport.
+//! Connect and grant tokens are 128 random bits, distributed over authenticated links. Data is not
+//! encrypted. A malicious peer that maps a region (`shm`) or holds its UCX key can read beyond its
+//! grant; `tcp` enforces grants strictly.
 
 mod checksum;
 mod batch;
@@ -52,56 +51,56 @@ use std::fmt;
 pub use batch::Batch;
 pub use batch::Checksums;
 pub use batch::Direction;
-pub use batch::Hold;
-pub use batch::PAGE_BYTES_MAX;
-pub use batch::PAGES_MAX;
+pub use batch::BatchGuard;
+pub use batch::MAX_PAGE_BYTES;
+pub use batch::MAX_PAGES;
 pub use batch::Page;
 pub use batch::RegionId;
-pub use checksum::fold;
-pub use checksum::page_sum;
-pub use selection::PROBE_LIMIT;
-pub use selection::Ways;
-pub use descriptor::Descriptor;
+pub use checksum::combine_checksums;
+pub use checksum::page_checksum;
+pub use selection::PROBE_TIMEOUT;
+pub use selection::TransportPreference;
+pub use descriptor::RegionDescriptor;
 pub use descriptor::HostId;
-pub use descriptor::Offer;
+pub use descriptor::TransportOffer;
 pub use descriptor::TransportKind;
-pub use descriptor::VERSION;
-pub use error::Refusal;
+pub use descriptor::PROTOCOL_VERSION;
+pub use error::PeerRejection;
 pub use error::TransferError;
 pub use fabric::Fabric;
 pub use fabric::FabricConfig;
-pub use grant::GRANTS_MAX;
+pub use grant::MAX_GRANTS;
 pub use grant::Grant;
 pub use grant::GrantToken;
-pub use grant::Grants;
-pub use host::PROBE;
+pub use grant::GrantTable;
+pub use host::PROBE_REGION;
 pub use host::PROBE_BYTES;
-pub use host::REGIONS_MAX;
-pub use in_process::Mem;
+pub use host::MAX_REGIONS;
+pub use in_process::InProcessTransport;
 pub use region::Region;
 pub use region::RegionGuard;
-pub use server::CONNECTIONS;
-pub use session::QUEUE;
+pub use server::MAX_CONNECTIONS;
+pub use session::MAX_QUEUED_BATCHES;
 pub use session::Session;
-pub use shm::Shm;
-pub use tcp::Tcp;
-pub use transfer::Done;
+pub use shm::ShmTransport;
+pub use tcp::TcpTransport;
+pub use transfer::TransferStats;
 pub use transfer::Transfer;
-pub use ucx::Ucx;
+pub use ucx::UcxTransport;
 pub use ucx::UcxConfig;
 
-/// One way to move bytes.
+/// A mechanism for accessing a peer's memory.
 pub trait Transport: fmt::Debug + Send + Sync {
-    /// Which.
+    /// Identifies the transport.
     fn kind(&self) -> TransportKind;
 
-    /// Prepares a region of this host, if this way needs that. A region that this way cannot reach is no error: it is
-    /// not offered.
+    /// Registers a local region. An unsupported region is not an error; it is simply not offered.
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError>;
 
-    /// How peers reach a region this way; `None` when they cannot.
-    fn offer(&self, region: RegionId) -> Option<Offer>;
+    /// Returns the address for `region`, or `None` if this transport cannot serve it.
+    fn offer(&self, region: RegionId) -> Option<TransportOffer>;
 
-    /// A session with a peer. It may connect at the first batch only, so an error can also be that batch's.
-    fn connect(&self, peer: &Descriptor) -> Result<Session, TransferError>;
+    /// Opens a session. Connecting may be lazy, in which case the first batch reports connection
+    /// errors.
+    fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError>;
 }

@@ -1,7 +1,7 @@
-//! Waiting on sockets with a deadline, and waking a thread that does.
+//! Blocking I/O on non-blocking sockets, with deadlines and cancellation.
 //!
-//! Called by sessions and by the serving side. Sockets are in non-blocking mode; a call is tried first and waits only when
-//! the kernel says so. Never: waits without a deadline or a kick that can end it.
+//! Each call is attempted first and polls only on `EAGAIN`. Every wait can be ended by a deadline
+//! or a [`WakeEvent`].
 
 use std::io::IoSliceMut;
 use std::os::fd::AsFd;
@@ -22,191 +22,185 @@ use rustix::io::Errno;
 
 use crate::error::TransferError;
 
-/// How long a thread that has just worked looks for more before it sleeps: about what waking it would cost. One that has had
-/// nothing to do sleeps without a look, so an idle one costs nothing.
-pub(crate) const SPIN: Duration = Duration::from_micros(30);
+/// How long a recently active thread spins before sleeping, roughly the cost of a wakeup. Idle
+/// threads do not spin.
+pub(crate) const SPIN_DURATION: Duration = Duration::from_micros(30);
 
-/// Looks again and again for at most [`SPIN`], and lets others run meanwhile: where they share this core, they are what is waited
-/// for.
-pub(crate) fn watch<T>(mut look: impl FnMut() -> Option<T>) -> Option<T> {
-    let began = Instant::now();
+/// Retries `attempt` for up to [`SPIN_DURATION`], yielding in between because the awaited thread
+/// may share this core.
+pub(crate) fn spin_until<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+    let start = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = attempt() {
             return Some(found);
         }
-        if began.elapsed() >= SPIN {
+        if start.elapsed() >= SPIN_DURATION {
             return None;
         }
         thread::yield_now();
     }
 }
 
-/// A flag that a thread in [`ready`] sees at once.
+/// An eventfd that interrupts [`wait_ready`].
 #[derive(Debug)]
-pub(crate) struct Kick(OwnedFd);
+pub(crate) struct WakeEvent(OwnedFd);
 
-impl Kick {
-    /// Not raised.
+impl WakeEvent {
     pub(crate) fn new() -> Result<Self, TransferError> {
         Ok(Self(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
     }
 
-    /// Raises it.
-    pub(crate) fn now(&self) {
-        // The only failure is a counter that is full: then it is raised.
+    pub(crate) fn notify(&self) {
+        // Fails only if the counter is full, in which case the event is already set.
         let _full = io::write(&self.0, &1_u64.to_ne_bytes());
     }
 
-    /// Lowers it.
     pub(crate) fn clear(&self) {
-        // The only failure is a counter that is empty: then it is lowered.
+        // Fails only if the event is already clear.
         let _empty = io::read(&self.0, &mut [0_u8; 8]);
     }
 }
 
-impl AsFd for Kick {
+impl AsFd for WakeEvent {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-/// What bounds a wait.
-pub(crate) trait Bounds {
-    /// Raised when `halted` is worth a look.
-    fn kick(&self) -> &Kick;
-    /// The end of the wait; `None` only where a kick alone may end it.
-    fn until(&self) -> Option<Instant>;
-    /// Why to stop now.
-    fn halted(&self) -> Result<(), TransferError>;
-    /// Whether what is waited for is likely to come in a moment.
-    fn soon(&self) -> bool;
+/// Deadline and cancellation state for a blocking wait.
+pub(crate) trait WaitContext {
+    /// Signaled when the waiter should call `check_active`.
+    fn wake_event(&self) -> &WakeEvent;
+    fn deadline(&self) -> Option<Instant>;
+    /// Fails if the operation was canceled or has timed out.
+    fn check_active(&self) -> Result<(), TransferError>;
+    /// Whether data is expected soon enough to spin before sleeping.
+    fn should_spin(&self) -> bool;
 }
 
-/// The time left as poll wants it, rounded up so that it is not asked again too early.
-fn left(until: Option<Instant>) -> Option<Timespec> {
-    let left = until?.saturating_duration_since(Instant::now());
-    let secs = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
-    Some(Timespec { tv_sec: secs, tv_nsec: i64::from(left.subsec_nanos()) })
+fn poll_timeout(deadline: Option<Instant>) -> Option<Timespec> {
+    let remaining = deadline?.saturating_duration_since(Instant::now());
+    let secs = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
+    Some(Timespec { tv_sec: secs, tv_nsec: i64::from(remaining.subsec_nanos()) })
 }
 
-/// Waits until `fd` can do what `want` says, or has failed, or the bounds end it.
-pub(crate) fn ready(fd: BorrowedFd<'_>, want: PollFlags, bounds: &impl Bounds) -> Result<(), TransferError> {
-    wait_any(&[fd], want, bounds)
+/// Waits until `fd` is ready or has failed. Returns an error on timeout or cancellation.
+pub(crate) fn wait_ready(fd: BorrowedFd<'_>, interest: PollFlags, wait: &impl WaitContext) -> Result<(), TransferError> {
+    wait_any(&[fd], interest, wait)
 }
 
-/// Waits until one of `fds` can do what `want` says, or has failed, or the bounds end it.
-pub(crate) fn wait_any(fds: &[BorrowedFd<'_>], want: PollFlags, bounds: &impl Bounds) -> Result<(), TransferError> {
-    let kick = bounds.kick();
+/// Like [`wait_ready`], for any of `fds`.
+pub(crate) fn wait_any(fds: &[BorrowedFd<'_>], interest: PollFlags, wait: &impl WaitContext) -> Result<(), TransferError> {
+    let wake_event = wait.wake_event();
     loop {
-        bounds.halted()?;
-        let mut polled: Vec<PollFd<'_>> = fds.iter().map(|fd| PollFd::from_borrowed_fd(*fd, want)).collect();
-        polled.push(PollFd::new(kick, PollFlags::IN));
-        match poll(&mut polled, left(bounds.until()).as_ref()) {
+        wait.check_active()?;
+        let mut poll_fds: Vec<PollFd<'_>> = fds.iter().map(|fd| PollFd::from_borrowed_fd(*fd, interest)).collect();
+        poll_fds.push(PollFd::new(wake_event, PollFlags::IN));
+        match poll(&mut poll_fds, poll_timeout(wait.deadline()).as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        let raised = |polled: &PollFd<'_>| !polled.revents().is_empty();
-        if polled[..fds.len()].iter().any(raised) {
+        let has_events = |poll_fd: &PollFd<'_>| !poll_fd.revents().is_empty();
+        if poll_fds[..fds.len()].iter().any(has_events) {
             return Ok(());
         }
-        if polled.last().is_some_and(raised) {
-            // A kick that ends more than this wait stays raised for the other threads that wait on it.
-            bounds.halted()?;
-            kick.clear();
+        if poll_fds.last().is_some_and(has_events) {
+            // Check before clearing, so that a shutdown event stays set for other threads.
+            wait.check_active()?;
+            wake_event.clear();
         }
     }
 }
 
-/// Whether the other side closed the connection. A look, no wait.
-pub(crate) fn hung_up(fd: BorrowedFd<'_>) -> bool {
-    look(fd, PollFlags::RDHUP).intersects(PollFlags::HUP | PollFlags::RDHUP | PollFlags::ERR)
+/// Whether the peer has closed the connection. Does not block.
+pub(crate) fn is_closed(fd: BorrowedFd<'_>) -> bool {
+    poll_now(fd, PollFlags::RDHUP).intersects(PollFlags::HUP | PollFlags::RDHUP | PollFlags::ERR)
 }
 
-/// Whether something has come, be it the end. A look, no wait.
-pub(crate) fn readable(fd: BorrowedFd<'_>) -> bool {
-    !look(fd, PollFlags::IN).is_empty()
+/// Whether data or EOF is pending. Does not block.
+pub(crate) fn is_readable(fd: BorrowedFd<'_>) -> bool {
+    !poll_now(fd, PollFlags::IN).is_empty()
 }
 
-fn look(fd: BorrowedFd<'_>, want: PollFlags) -> PollFlags {
-    let mut fds = [PollFd::from_borrowed_fd(fd, want)];
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-    match poll(&mut fds, Some(&now)) {
+fn poll_now(fd: BorrowedFd<'_>, interest: PollFlags) -> PollFlags {
+    let mut fds = [PollFd::from_borrowed_fd(fd, interest)];
+    let zero_timeout = Timespec { tv_sec: 0, tv_nsec: 0 };
+    match poll(&mut fds, Some(&zero_timeout)) {
         Ok(_) => fds[0].revents(),
         Err(_) => PollFlags::empty(),
     }
 }
 
-/// Runs `call` until it moves at least one byte.
-fn patient(
+/// Retries `call` until it transfers at least one byte.
+fn retry_io(
     fd: BorrowedFd<'_>,
-    want: PollFlags,
-    bounds: &impl Bounds,
+    interest: PollFlags,
+    wait: &impl WaitContext,
     mut call: impl FnMut() -> io::Result<usize>,
 ) -> Result<usize, TransferError> {
-    let moved = |result: &io::Result<usize>| !matches!(result, Err(Errno::AGAIN));
-    let mut first = bounds.soon().then(|| watch(|| Some(call()).filter(moved))).flatten();
+    let is_ready = |result: &io::Result<usize>| !matches!(result, Err(Errno::AGAIN));
+    let mut spin_result = wait.should_spin().then(|| spin_until(|| Some(call()).filter(is_ready))).flatten();
     loop {
-        match first.take().unwrap_or_else(&mut call) {
-            Ok(0) => return Err(TransferError::PeerGone),
-            Ok(moved) => return Ok(moved),
-            Err(Errno::AGAIN) => ready(fd, want, bounds)?,
+        match spin_result.take().unwrap_or_else(&mut call) {
+            Ok(0) => return Err(TransferError::PeerDisconnected),
+            Ok(transferred) => return Ok(transferred),
+            Err(Errno::AGAIN) => wait_ready(fd, interest, wait)?,
             Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Fills `into`.
-pub(crate) fn receive(fd: BorrowedFd<'_>, into: &mut [u8], bounds: &impl Bounds) -> Result<(), TransferError> {
-    let mut at = 0;
-    while at < into.len() {
-        at += patient(fd, PollFlags::IN, bounds, || io::read(fd, &mut into[at..]))?;
+pub(crate) fn receive(fd: BorrowedFd<'_>, dst: &mut [u8], wait: &impl WaitContext) -> Result<(), TransferError> {
+    let mut offset = 0;
+    while offset < dst.len() {
+        offset += retry_io(fd, PollFlags::IN, wait, || io::read(fd, &mut dst[offset..]))?;
     }
     Ok(())
 }
 
-/// Sends all of `from`.
-pub(crate) fn send(fd: BorrowedFd<'_>, from: &[u8], bounds: &impl Bounds) -> Result<(), TransferError> {
-    let mut at = 0;
-    while at < from.len() {
-        at += patient(fd, PollFlags::OUT, bounds, || io::write(fd, &from[at..]))?;
+pub(crate) fn send(fd: BorrowedFd<'_>, src: &[u8], wait: &impl WaitContext) -> Result<(), TransferError> {
+    let mut offset = 0;
+    while offset < src.len() {
+        offset += retry_io(fd, PollFlags::OUT, wait, || io::write(fd, &src[offset..]))?;
     }
     Ok(())
 }
 
-/// Fills all of `into`, in order.
-pub(crate) fn receive_all(
+/// Fills all buffers, in order.
+pub(crate) fn receive_vectored(
     fd: BorrowedFd<'_>,
-    into: &mut [IoSliceMut<'_>],
-    bounds: &impl Bounds,
+    dst: &mut [IoSliceMut<'_>],
+    wait: &impl WaitContext,
 ) -> Result<(), TransferError> {
-    let mut left = into;
-    while !left.is_empty() {
-        let moved = patient(fd, PollFlags::IN, bounds, || io::readv(fd, left))?;
-        IoSliceMut::advance_slices(&mut left, moved);
-        bounds.halted()?;
+    let mut remaining = dst;
+    while !remaining.is_empty() {
+        let transferred = retry_io(fd, PollFlags::IN, wait, || io::readv(fd, remaining))?;
+        IoSliceMut::advance_slices(&mut remaining, transferred);
+        wait.check_active()?;
     }
     Ok(())
 }
 
-/// Runs the non-blocking `write` until it has sent `len` bytes. Its argument is the number of bytes sent so far.
+/// Runs the non-blocking `write` until it has sent `len` bytes. Its argument is the number of bytes
+/// sent so far.
 pub(crate) fn send_with(
     fd: BorrowedFd<'_>,
     len: usize,
-    bounds: &impl Bounds,
+    wait: &impl WaitContext,
     mut write: impl FnMut(usize) -> Result<io::Result<usize>, TransferError>,
 ) -> Result<(), TransferError> {
     let mut sent = 0;
     while sent < len {
         let mut failure = None;
-        let moved = patient(fd, PollFlags::OUT, bounds, || {
+        let transferred = retry_io(fd, PollFlags::OUT, wait, || {
             write(sent).unwrap_or_else(|error| {
                 failure = Some(error);
                 Err(Errno::CANCELED)
             })
         });
-        sent += failure.map_or(moved, Err)?;
-        bounds.halted()?;
+        sent += failure.map_or(transferred, Err)?;
+        wait.check_active()?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Readers-writer lock over byte ranges.
 //!
-//! A [`Claim`] acquires all of its ranges at once, so a batch or an engine step locks once, not once per page. Two claims
-//! conflict if one writes a byte that the other reads or writes. The lock is not fair: conflicts are rare and short.
+//! A [`Claim`] acquires all of its ranges at once, so a batch or an engine step locks once, not
+//! once per page. Two claims conflict if one writes a byte that the other reads or writes. The lock
+//! is not fair: conflicts are rare and short.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 /// How often a blocked thread checks for cancellation.
-const CANCEL_POLL: Duration = Duration::from_millis(5);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A set of bytes, stored as sorted, non-empty, non-adjacent ranges.
 #[derive(Debug)]
@@ -112,7 +113,7 @@ impl RangeLock {
                 return Ok(());
             }
             state.waiters += 1;
-            state = self.released.wait_timeout(state, CANCEL_POLL).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.released.wait_timeout(state, CANCEL_POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
             state.waiters -= 1;
             drop(state);
             keep_waiting()?;
@@ -127,7 +128,8 @@ impl RangeLock {
         }
     }
 
-    /// Runs a very short `access` under the table's mutex if no claim overlaps `range`. Does not allocate.
+    /// Runs a very short `access` under the table's mutex if no claim overlaps `range`. Does not
+    /// allocate.
     pub(crate) fn run_if_unclaimed(&self, range: &Range<u64>, access: impl FnOnce()) -> bool {
         let state = self.state();
         let unclaimed = !state.held.iter().any(|held| held.writes.overlaps(range) || held.reads.overlaps(range));

@@ -1,14 +1,18 @@
 //! KV memory shared by an engine and the transports.
 //!
-//! The block pool keeps accesses apart in normal operation, but memory safety does not depend on it: Rust code accesses
-//! the bytes only under the region's byte-range lock ([`RegionGuard`]).
+//! The block pool keeps accesses apart in normal operation, but memory safety does not depend on
+//! it: Rust code accesses the bytes only under the region's byte-range lock ([`RegionGuard`]).
 //!
-//! - A transfer write-locks its destination until it ends. For a one-sided push the owner locks on the peer's behalf.
-//! - A source is never read-locked while waiting for the peer that pulls it, so a frozen peer cannot stall the engine.
-//! - Readers outside Rust or outside this process (UCX, a peer's `shm` mapping) use raw pointers and do not take the
-//!   owner's lock. After their lease ends they may copy stale bytes, which the lease check and the checksums reject.
+//! - A transfer write-locks its destination until it ends. For a one-sided push the owner locks on
+//!   the peer's behalf.
+//! - A source is never read-locked while waiting for the peer that pulls it, so a frozen peer
+//!   cannot stall the engine.
+//! - Readers outside Rust or outside this process (UCX, a peer's `shm` mapping) use raw pointers
+//!   and do not take the owner's lock. After their lease ends they may copy stale bytes, which the
+//!   lease check and the checksums reject.
 //!
-//! A process or device that was given write access to the mapping is trusted to write only the ranges it was granted.
+//! A process or device that was given write access to the mapping is trusted to write only the
+//! ranges it was granted.
 
 use std::ffi::c_void;
 use std::io::IoSliceMut;
@@ -31,12 +35,13 @@ use crate::range_lock::Claim;
 use crate::range_lock::RangeLock;
 use crate::range_lock::RangeSet;
 
-/// Longest wait for a conflicting guard. Reaching it means that two owners were given the same block.
+/// Longest wait for a conflicting guard. Reaching it means that two owners were given the same
+/// block.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Copies up to this size are cheaper than creating a guard.
 const INLINE_COPY_BYTES: u64 = 1024;
 
-/// A handle of one mapping; clones share it, and the last one unmaps it.
+/// Reference-counted memory mapping, unmapped when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Region {
     map: Arc<Mapping>,
@@ -58,7 +63,7 @@ unsafe impl Sync for Mapping {}
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: `base` and `len` are those of a mapping made here, and no handle of it is left.
+        // SAFETY: `base` and `len` describe a mapping that this value owns, and no handle remains.
         if let Err(error) = unsafe { mm::munmap(self.base.cast::<c_void>(), self.len) } {
             debug_assert!(false, "munmap: {error}");
         }
@@ -66,8 +71,8 @@ impl Drop for Mapping {
 }
 
 impl Region {
-    /// `len` bytes (at least 1) of zeroes that a peer on this host can map: a memfd, sealed so that no holder of it can
-    /// shrink it under the others. Pages come into being when they are first touched.
+    /// Allocates `len` zeroed bytes (at least 1) in a memfd that local peers can map. The memfd is
+    /// sealed against resizing, and pages are faulted in lazily.
     pub fn shared(name: &str, len: usize) -> Result<Self, TransferError> {
         let fd = fs::memfd_create(name, fs::MemfdFlags::CLOEXEC | fs::MemfdFlags::ALLOW_SEALING)?;
         fs::ftruncate(&fd, len.max(1) as u64)?;
@@ -75,23 +80,23 @@ impl Region {
         Self::map(fd, len.max(1), true)
     }
 
-    /// `len` bytes (at least 1) of zeroes of this process alone, on huge pages where the kernel gives them. The
-    /// transport `shm` cannot reach them.
+    /// Allocates `len` zeroed private bytes (at least 1), using huge pages if available. The `shm`
+    /// transport cannot serve this region.
     pub fn private(len: usize) -> Result<Self, TransferError> {
         let len = len.max(1);
         let (protection, flags) = (mm::ProtFlags::READ | mm::ProtFlags::WRITE, mm::MapFlags::PRIVATE);
         // SAFETY: a new mapping at an address that the kernel chooses.
         let base = unsafe { mm::mmap_anonymous(ptr::null_mut(), len, protection, flags)? };
         #[cfg(not(miri))]
-        // SAFETY: advice about the mapping made above; a kernel without huge pages says no, and that is all.
+        // SAFETY: the advice applies to the mapping above and fails harmlessly without huge pages.
         let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
         Ok(Self {
             map: Arc::new(Mapping { base: base.cast(), len, writable: true, fd: None, lock: RangeLock::default() }),
         })
     }
 
-    /// A peer's memory by its descriptor, which must be sealed against shrinking.
-    pub(crate) fn of_peer(fd: OwnedFd, writable: bool) -> Result<Self, TransferError> {
+    /// Maps a peer's memfd, which must be sealed against shrinking.
+    pub(crate) fn from_peer_fd(fd: OwnedFd, writable: bool) -> Result<Self, TransferError> {
         let sealed = fs::fcntl_get_seals(&fd).is_ok_and(|seals| seals.contains(fs::SealFlags::SHRINK));
         match usize::try_from(fs::fstat(&fd)?.st_size) {
             Ok(len) if sealed && len > 0 => Self::map(fd, len, writable),
@@ -103,22 +108,22 @@ impl Region {
         let protection = if writable { mm::ProtFlags::READ | mm::ProtFlags::WRITE } else { mm::ProtFlags::READ };
         // SAFETY: a new mapping at an address that the kernel chooses.
         let base = unsafe { mm::mmap(ptr::null_mut(), len, protection, mm::MapFlags::SHARED, &fd, 0)? };
-        // SAFETY: advice about the mapping made above; where shared memory has no huge pages, it changes nothing.
+        // SAFETY: the advice applies to the mapping above and has no effect without huge pages.
         let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
         Ok(Self {
             map: Arc::new(Mapping { base: base.cast(), len, writable, fd: Some(fd), lock: RangeLock::default() }),
         })
     }
 
-    /// Makes every page of it present now, so that no transfer waits for the kernel to find one.
+    /// Prefaults the region so that transfers do not incur page faults.
     pub fn populate(&self) -> Result<(), TransferError> {
         let advice = if self.map.writable { mm::Advice::LinuxPopulateWrite } else { mm::Advice::LinuxPopulateRead };
-        // SAFETY: advice about a mapping that `self` holds; it changes no byte.
+        // SAFETY: `self` owns the mapping, and the advice does not change its contents.
         unsafe { mm::madvise(self.map.base.cast::<c_void>(), self.map.len, advice)? };
         Ok(())
     }
 
-    /// Bytes.
+    /// Size in bytes.
     #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a region is never empty")]
     pub fn len(&self) -> usize {
@@ -131,8 +136,8 @@ impl Region {
         self.map.fd.as_ref().map(AsFd::as_fd)
     }
 
-    /// A second descriptor of the memfd, for reading only unless `writable`.
-    pub(crate) fn share(&self, writable: bool) -> Result<OwnedFd, TransferError> {
+    /// Reopens the memfd for a peer, read-only unless `writable` is set.
+    pub(crate) fn reopen_fd(&self, writable: bool) -> Result<OwnedFd, TransferError> {
         let Some(fd) = self.fd() else {
             return Err(TransferError::Unsupported("the region is not shared memory".to_owned()));
         };
@@ -141,33 +146,34 @@ impl Region {
         Ok(fs::open(path, access | fs::OFlags::CLOEXEC, fs::Mode::empty())?)
     }
 
-    /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`] for the range.
+    /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`]
+    /// for the range.
     #[must_use]
     pub fn base(&self) -> *mut u8 {
         self.map.base
     }
 
-    /// Whether both handles are of one mapping.
+    /// Whether both handles refer to the same mapping.
     #[must_use]
-    pub fn same(&self, other: &Self) -> bool {
+    pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.map, &other.map)
     }
 
-    /// Whether `len` bytes from `at` on lie inside.
+    /// Whether `offset..offset + len` is in bounds.
     #[must_use]
-    pub fn holds(&self, at: u64, len: u64) -> bool {
-        at.checked_add(len).is_some_and(|end| end <= self.map.len as u64)
+    pub fn contains(&self, offset: u64, len: u64) -> bool {
+        offset.checked_add(len).is_some_and(|end| end <= self.map.len as u64)
     }
 
-    /// The address of `len` bytes from `at` on, or `None` when they do not all lie inside.
+    /// Returns a pointer to `len` bytes at `offset`, or `None` if the range is out of bounds.
     #[must_use]
-    pub fn at(&self, at: u64, len: u64) -> Option<*mut u8> {
-        // `at` is below `len()`, which is a usize.
-        self.holds(at, len).then(|| self.map.base.wrapping_add(at as usize))
+    pub fn ptr_at(&self, offset: u64, len: u64) -> Option<*mut u8> {
+        // `offset` is at most `len()`, so it fits in a `usize`.
+        self.contains(offset, len).then(|| self.map.base.wrapping_add(offset as usize))
     }
 
-    /// Locks `reads` for shared and `writes` for exclusive access, waiting up to 30 s for conflicting guards.
-    /// Fails if two of `writes` overlap.
+    /// Locks `reads` for shared and `writes` for exclusive access, waiting up to 30 s for
+    /// conflicting guards. Fails if two of `writes` overlap.
     pub fn lock(&self, reads: Vec<Range<u64>>, writes: Vec<Range<u64>>) -> Result<RegionGuard, TransferError> {
         let deadline = Instant::now() + LOCK_TIMEOUT;
         self.lock_while(reads, writes, || if Instant::now() < deadline { Ok(()) } else { Err(TransferError::Timeout) })
@@ -184,7 +190,8 @@ impl Region {
             return Err(TransferError::Unsupported("the region is read-only".to_owned()));
         }
         let writes = RangeSet::disjoint(writes).ok_or_else(TransferError::overlap)?;
-        // Nothing in this process can write a read-only mapping, so one range spares sorting the pages.
+        // Nothing in this process can write a read-only mapping, so one range spares sorting the
+        // pages.
         let whole = 0..self.map.len as u64;
         let reads = if self.map.writable { reads } else { vec![whole] };
         let claim = Arc::new(Claim { reads: RangeSet::union(reads), writes });
@@ -198,16 +205,18 @@ impl Region {
         pages: &[(u64, u32)],
         keep_waiting: impl FnMut() -> Result<(), TransferError>,
     ) -> Result<RegionGuard, TransferError> {
-        self.lock_while(Vec::new(), pages.iter().map(|(at, len)| page_range(*at, *len)).collect(), keep_waiting)
+        self.lock_while(Vec::new(), pages.iter().map(|(offset, len)| page_range(*offset, *len)).collect(), keep_waiting)
     }
 
-    /// Copies from the region. Returns `None` if the range is out of bounds or cannot be [locked](Region::lock).
+    /// Copies from the region. Returns `None` if the range is out of bounds or cannot be
+    /// [locked](Region::lock).
     #[must_use]
-    pub fn read(&self, at: u64, into: &mut [u8]) -> Option<()> {
+    pub fn read(&self, offset: u64, into: &mut [u8]) -> Option<()> {
         let len = into.len() as u64;
-        let from = self.at(at, len)?;
-        let range = at..at + len;
-        // SAFETY: `from` is in bounds, and both calls below exclude writers, so it cannot overlap `into` either.
+        let from = self.ptr_at(offset, len)?;
+        let range = offset..offset + len;
+        // SAFETY: `from` is in bounds, and both calls below exclude writers, so it cannot overlap
+        // `into` either.
         let mut copy = || unsafe { ptr::copy_nonoverlapping(from, into.as_mut_ptr(), into.len()) };
         if len > INLINE_COPY_BYTES || !self.map.lock.run_if_unclaimed(&range, &mut copy) {
             let _guard = self.lock(vec![range], Vec::new()).ok()?;
@@ -216,12 +225,13 @@ impl Region {
         Some(())
     }
 
-    /// Copies into the region. Returns `None` if the range is out of bounds or cannot be [locked](Region::lock).
+    /// Copies into the region. Returns `None` if the range is out of bounds or cannot be
+    /// [locked](Region::lock).
     #[must_use]
-    pub fn write(&self, at: u64, from: &[u8]) -> Option<()> {
+    pub fn write(&self, offset: u64, from: &[u8]) -> Option<()> {
         let len = from.len() as u64;
-        let to = self.at(at, len).filter(|_| self.map.writable)?;
-        let range = at..at + len;
+        let to = self.ptr_at(offset, len).filter(|_| self.map.writable)?;
+        let range = offset..offset + len;
         // SAFETY: `to` is in bounds and writable, and both calls below have exclusive access to it.
         let copy = || unsafe { ptr::copy_nonoverlapping(from.as_ptr(), to, from.len()) };
         if len > INLINE_COPY_BYTES || !self.map.lock.run_if_unclaimed(&range, copy) {
@@ -233,8 +243,8 @@ impl Region {
 }
 
 /// The byte range of a page. An end that overflows saturates, which is outside every region.
-pub(crate) fn page_range(at: u64, len: u32) -> Range<u64> {
-    at..at.saturating_add(u64::from(len))
+pub(crate) fn page_range(offset: u64, len: u32) -> Range<u64> {
+    offset..offset.saturating_add(u64::from(len))
 }
 
 /// Locked byte ranges of a [`Region`]. Keeps the mapping alive and unlocks on drop.
@@ -255,8 +265,9 @@ impl RegionGuard {
         // A read-only mapping is another process's memory, which the lock does not protect.
         let locked = self.region.map.writable && (self.claim.writes.covers(range) || self.claim.reads.covers(range));
         let len = locked.then(|| range.end - range.start)?;
-        let start = self.region.at(range.start, len)?;
-        // SAFETY: in bounds. The lock excludes other writers, and writing through this guard needs `&mut self`.
+        let start = self.region.ptr_at(range.start, len)?;
+        // SAFETY: in bounds. The lock excludes other writers, and writing through this guard needs
+        // `&mut self`.
         Some(unsafe { slice::from_raw_parts(start, len as usize) })
     }
 
@@ -265,8 +276,9 @@ impl RegionGuard {
         RangeSet::disjoint(ranges.to_vec())?;
         let borrow = |range: &Range<u64>| {
             let len = self.claim.writes.covers(range).then(|| range.end - range.start)?;
-            let start = self.region.at(range.start, len)?;
-            // SAFETY: in bounds, locked exclusively and disjoint from the other slices, which all borrow `self` mutably.
+            let start = self.region.ptr_at(range.start, len)?;
+            // SAFETY: in bounds, locked exclusively and disjoint from the other slices, which all
+            // borrow `self` mutably.
             Some(IoSliceMut::new(unsafe { slice::from_raw_parts_mut(start, len as usize) }))
         };
         ranges.iter().map(borrow).collect()

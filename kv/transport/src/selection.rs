@@ -1,7 +1,6 @@
-//! Which transport a pair of hosts uses: each one both have is tried for a few megabytes, and the fastest stays.
+//! Selects the fastest transport to a peer by transferring a few megabytes over each.
 //!
-//! Called by the fabric when it meets a peer. Never: measures TCP where memory can be shared, because sockets copy the same
-//! bytes twice. Bounds: [`PROBE_LIMIT`] for each transport.
+//! TCP is skipped when shared memory works, because sockets copy the data twice.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -10,109 +9,108 @@ use crate::Fabric;
 use crate::batch::Batch;
 use crate::batch::Direction;
 use crate::batch::Page;
-use crate::descriptor::Descriptor;
+use crate::descriptor::RegionDescriptor;
 use crate::descriptor::TransportKind;
 use crate::error::TransferError;
 use crate::host::Host;
-use crate::host::PROBE;
+use crate::host::PROBE_REGION;
 use crate::host::PROBE_BYTES;
 use crate::region::Region;
 use crate::session::Session;
 use crate::ucx::UcxConfig;
 
-/// The longest that a probe of one transport takes.
-pub const PROBE_LIMIT: Duration = Duration::from_millis(500);
-/// Times that the probe's region is read in one measurement.
-const READS: usize = 4;
-/// Measurements; the best counts, because a busy machine only ever makes one slower.
-const ROUNDS: usize = 3;
-/// How much faster a transport must be than one that comes before it: less is noise, and the earlier one costs the peer
-/// less.
-const BETTER: f64 = 1.25;
+/// Time limit for probing one transport.
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const READS_PER_ROUND: usize = 4;
+/// The best round counts, because contention can only slow a round down.
+const PROBE_ROUNDS: usize = 3;
+/// Speedup required to displace a preferred transport. Smaller differences are noise, and preferred
+/// transports put less load on the peer.
+const MIN_SPEEDUP: f64 = 1.25;
 
-/// Which transports a process uses.
+/// Selects the transports that a process enables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ways {
-    /// The only one between processes; `None` measures those there are.
-    pub only: Option<TransportKind>,
-    /// Which UCX.
+pub struct TransportPreference {
+    /// Forces one inter-process transport. `None` selects by probing.
+    pub forced: Option<TransportKind>,
+    /// UCX library and options.
     pub ucx: UcxConfig,
 }
 
-impl Ways {
-    /// The transports to start, best first. UCX is started by itself only where other machines can be peers (`near` is
-    /// false): on one machine shared memory does the same without its cost.
+impl TransportPreference {
+    /// Returns the transports to start, in order of preference. If all peers are on this machine
+    /// (`local_only`), UCX is skipped unless forced, because shared memory is cheaper.
     #[must_use]
-    pub fn kinds(&self, near: bool) -> Vec<TransportKind> {
-        let between = match self.only {
-            Some(only) => vec![only],
-            None if near => vec![TransportKind::Shm, TransportKind::Tcp],
+    pub fn kinds(&self, local_only: bool) -> Vec<TransportKind> {
+        let inter_process = match self.forced {
+            Some(forced) => vec![forced],
+            None if local_only => vec![TransportKind::Shm, TransportKind::Tcp],
             None => vec![TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp],
         };
-        std::iter::once(TransportKind::Mem).chain(between).collect()
+        std::iter::once(TransportKind::Mem).chain(inter_process).collect()
     }
 }
 
-/// The place of the one to keep among rates in bytes per second, the preferred transports first.
+/// Returns the index of the transport to use, given bandwidths in order of preference.
 pub(crate) fn fastest(rates: &[f64]) -> Option<usize> {
-    let better = |best: Option<usize>, at: usize| match best {
-        Some(best) if rates[at] <= rates[best] * BETTER => Some(best),
-        _ => Some(at),
+    let better = |best: Option<usize>, index: usize| match best {
+        Some(best) if rates[index] <= rates[best] * MIN_SPEEDUP => Some(best),
+        _ => Some(index),
     };
     (0..rates.len()).fold(None, better)
 }
 
-/// See [`Fabric::choose`].
-pub(crate) fn choose(fabric: &Fabric, peer: &Descriptor) -> Result<Session, TransferError> {
-    let have = fabric.kinds();
-    let possible = |kind: TransportKind| peer.address(kind).is_some() && have.contains(&kind);
-    if possible(TransportKind::Mem) && Host::find(peer.host).is_some() {
+/// See [`Fabric::connect_fastest`].
+pub(crate) fn connect_fastest(fabric: &Fabric, peer: &RegionDescriptor) -> Result<Session, TransferError> {
+    let local_kinds = fabric.kinds();
+    let is_supported = |kind: TransportKind| peer.address(kind).is_some() && local_kinds.contains(&kind);
+    if is_supported(TransportKind::Mem) && Host::find(peer.host).is_some() {
         return fabric.connect(peer, TransportKind::Mem);
     }
-    let mut last = TransferError::Unreachable("no transport in common".to_owned());
+    let mut last_error = TransferError::Unreachable("no transport in common".to_owned());
     let (mut sessions, mut rates) = (Vec::new(), Vec::new());
     for kind in [TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp] {
-        let shared = sessions.iter().any(|session: &Session| session.kind() == TransportKind::Shm);
-        if !possible(kind) || (kind == TransportKind::Tcp && shared) {
+        let has_shm = sessions.iter().any(|session: &Session| session.kind() == TransportKind::Shm);
+        if !is_supported(kind) || (kind == TransportKind::Tcp && has_shm) {
             continue;
         }
-        let tried = fabric.connect(peer, kind).and_then(|session| probe(&session, peer).map(|rate| (session, rate)));
-        match tried {
+        let result = fabric.connect(peer, kind).and_then(|session| probe(&session, peer).map(|rate| (session, rate)));
+        match result {
             Ok((session, rate)) => {
-                tracing::debug!(%kind, gb_per_s = rate / 1e9, "a way to a peer's memory was measured");
+                tracing::debug!(%kind, gb_per_s = rate / 1e9, "measured transport bandwidth to peer");
                 sessions.push(session);
                 rates.push(rate);
             }
             Err(error) => {
-                tracing::debug!(%kind, %error, "no way to a peer's memory");
-                last = error;
+                tracing::debug!(%kind, %error, "transport probe failed");
+                last_error = error;
             }
         }
     }
     match fastest(&rates) {
         Some(best) => Ok(sessions.swap_remove(best)),
-        None => Err(last),
+        None => Err(last_error),
     }
 }
 
-/// Reads the peer's probe region: once so that the connection is made, then to measure. Bytes per second.
-fn probe(session: &Session, peer: &Descriptor) -> Result<f64, TransferError> {
-    let until = Instant::now() + PROBE_LIMIT;
-    let local = Region::private(READS * PROBE_BYTES)?;
-    let read = |times: usize| {
-        let page = |at: usize| Page { local: (at * PROBE_BYTES) as u64, remote: 0, len: PROBE_BYTES as u32 };
-        let batch = Batch::new(Direction::Pull, &local, PROBE, (0..times).map(page).collect(), peer.door);
-        session.post(batch.within(until.saturating_duration_since(Instant::now()))).wait()
+/// Measures bandwidth in bytes per second. The first, smaller read establishes the connection.
+fn probe(session: &Session, peer: &RegionDescriptor) -> Result<f64, TransferError> {
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let local = Region::private(READS_PER_ROUND * PROBE_BYTES)?;
+    let read = |count: usize| {
+        let page = |index: usize| Page { local: (index * PROBE_BYTES) as u64, remote: 0, len: PROBE_BYTES as u32 };
+        let batch = Batch::new(Direction::Pull, &local, PROBE_REGION, (0..count).map(page).collect(), peer.connect_token);
+        session.submit(batch.with_timeout(deadline.saturating_duration_since(Instant::now()))).wait()
     };
     let mut best: f64 = 0.0;
-    for round in 0..=ROUNDS {
-        let done = match read(if round == 0 { 1 } else { READS }) {
-            Ok(done) => done,
-            // Slow is an answer too.
+    for round in 0..=PROBE_ROUNDS {
+        let stats = match read(if round == 0 { 1 } else { READS_PER_ROUND }) {
+            Ok(stats) => stats,
+            // On a slow transport, use the rounds that completed.
             Err(TransferError::Timeout) if best > 0.0 => break,
             Err(error) => return Err(error),
         };
-        best = best.max(done.bytes as f64 / done.took.as_secs_f64().max(1e-9));
+        best = best.max(stats.bytes as f64 / stats.elapsed.as_secs_f64().max(1e-9));
     }
     Ok(best)
 }
@@ -122,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fastest_wins_and_the_preferred_one_wins_a_near_tie() {
+    fn fastest_transport_wins_unless_within_margin() {
         assert_eq!(fastest(&[]), None);
         assert_eq!(fastest(&[5.0]), Some(0));
         assert_eq!(fastest(&[5.0, 6.0]), Some(0));
@@ -131,13 +129,13 @@ mod tests {
     }
 
     #[test]
-    fn ucx_starts_by_itself_only_where_other_machines_can_be_peers() {
+    fn ucx_is_enabled_by_default_only_for_remote_peers() {
         use TransportKind::Mem;
         use TransportKind::Shm;
         use TransportKind::Tcp;
         use TransportKind::Ucx;
-        assert_eq!(Ways::default().kinds(true), [Mem, Shm, Tcp]);
-        assert_eq!(Ways::default().kinds(false), [Mem, Shm, Ucx, Tcp]);
-        assert_eq!(Ways { only: Some(Ucx), ..Ways::default() }.kinds(true), [Mem, Ucx]);
+        assert_eq!(TransportPreference::default().kinds(true), [Mem, Shm, Tcp]);
+        assert_eq!(TransportPreference::default().kinds(false), [Mem, Shm, Ucx, Tcp]);
+        assert_eq!(TransportPreference { forced: Some(Ucx), ..TransportPreference::default() }.kinds(true), [Mem, Ucx]);
     }
 }

@@ -1,9 +1,7 @@
-//! The serving side's sockets: accepts data connections and does what their requests may.
+//! Data plane server, with one accept thread and one thread per connection.
 //!
-//! Owned by the fabric; calls the host's gate for every request. One thread accepts, one thread a connection serves; all
-//! sleep while nobody asks. Never: touches a byte before the gate said yes; answers a connection that has not shown a
-//! valid token within `FIRST_WORD`; keeps one that showed a wrong token.
-//! Bounds: `CONNECTIONS` connections; each operation by the time limit it names, at most `LIMIT_MAX`.
+//! Every request is authorized before memory is accessed. A connection is closed if it presents an
+//! unknown token or sends no request within `FIRST_REQUEST_TIMEOUT`.
 
 use std::net::SocketAddr;
 use std::net::TcpListener;
@@ -23,364 +21,363 @@ use rustix::event::PollFlags;
 
 use crate::batch::Checksums;
 use crate::batch::Direction;
-use crate::error::Refusal;
+use crate::error::PeerRejection;
 use crate::error::TransferError;
-use crate::grant::Ask;
-use crate::grant::Use;
+use crate::grant::AccessRequest;
+use crate::grant::GrantGuard;
 use crate::host::Host;
-use crate::server_backend::Job;
-use crate::server_backend::Lane;
-use crate::server_backend::Lanes;
-use crate::protocol::ADDRESS_MAX;
-use crate::protocol::ANSWER;
-use crate::protocol::HEADER;
+use crate::server_backend::MessageTransfer;
+use crate::server_backend::PeerWorker;
+use crate::server_backend::ServerBackend;
+use crate::protocol::MAX_ADDRESS_BYTES;
+use crate::protocol::RESPONSE_BYTES;
+use crate::protocol::HEADER_BYTES;
 use crate::protocol::Header;
 use crate::protocol::Op;
 use crate::protocol::Request;
-use crate::protocol::answer;
+use crate::protocol::encode_response;
 use crate::region::Region;
 use crate::region::RegionGuard;
 use crate::sockets;
-use crate::page_io::Intake;
-use crate::page_io::cut;
+use crate::page_io::PageReceiver;
+use crate::page_io::split_segments;
 use crate::page_io::drain;
 use crate::page_io::send_segment;
-use crate::poll::Bounds;
+use crate::poll::WaitContext;
 use crate::poll::receive;
 use crate::poll::send;
 use crate::poll::wait_any;
 
-/// Data connections of one host.
-pub const CONNECTIONS: usize = 512;
-/// Time for a new connection to show a token.
-const FIRST_WORD: Duration = Duration::from_secs(5);
-/// Time for the rest of a request, and for an answer.
-const REST: Duration = Duration::from_secs(5);
-/// The longest operation.
-const LIMIT_MAX: Duration = Duration::from_secs(600);
+/// Maximum concurrent data connections per host.
+pub const MAX_CONNECTIONS: usize = 512;
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for reading a request body or writing a response.
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Cap on the timeout that a client may request.
+const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A transfer that the peer does by itself.
-struct Begun {
-    /// The destination of a push, locked on the peer's behalf. Dropped before the grant is released.
+/// Server-side state of a transfer in which the client accesses the region directly.
+struct OneSidedAccess {
+    /// The destination of a push, locked on the peer's behalf. Dropped before the grant is
+    /// released.
     push: Option<(RegionGuard, Request)>,
-    granted: Use,
+    grant: GrantGuard,
 }
 
-impl Begun {
-    /// Its outcome, as far as this side can tell.
-    fn end(&mut self) -> Result<(), TransferError> {
-        self.granted.alive(Instant::now())?;
+impl OneSidedAccess {
+    /// Checks the lease and, for a push, the checksums.
+    fn finish(&mut self) -> Result<(), TransferError> {
+        self.grant.check_valid(Instant::now())?;
         if let Some((guard, request)) = &mut self.push
             && request.checksums != Checksums::None
         {
-            let mut intake = Intake::new(guard, &request.pages, &request.checksums);
-            cut(&request.pages).try_for_each(|segment| intake.compare(&segment).map(drop))?;
-            // Comparing takes a moment.
-            self.granted.alive(Instant::now())?;
+            let mut receiver = PageReceiver::new(guard, &request.pages, &request.checksums);
+            split_segments(&request.pages).try_for_each(|segment| receiver.verify_segment(&segment).map(drop))?;
+            // The lease may have expired during verification.
+            self.grant.check_valid(Instant::now())?;
         }
         Ok(())
     }
 }
 
-/// Starts to serve on the listeners given, until the host stops.
+/// Spawns the accept thread, which runs until the host shuts down.
 pub(crate) fn start(
     host: &Arc<Host>,
     tcp: Option<TcpListener>,
-    local: Option<UnixListener>,
-    lanes: Option<Arc<dyn Lanes>>,
+    unix_listener: Option<UnixListener>,
+    backend: Option<Arc<dyn ServerBackend>>,
 ) -> Result<thread::JoinHandle<()>, TransferError> {
     let host = Arc::clone(host);
-    Ok(thread::Builder::new().name("kv-accept".to_owned()).spawn(move || accept(&host, &tcp, &local, &lanes))?)
+    Ok(thread::Builder::new().name("kv-accept".to_owned()).spawn(move || accept_loop(&host, &tcp, &unix_listener, &backend))?)
 }
 
-fn accept(host: &Arc<Host>, tcp: &Option<TcpListener>, local: &Option<UnixListener>, lanes: &Option<Arc<dyn Lanes>>) {
-    let open = Arc::new(AtomicUsize::new(0));
-    let listeners: Vec<_> = tcp.iter().map(AsFd::as_fd).chain(local.iter().map(AsFd::as_fd)).collect();
-    while wait_any(&listeners, PollFlags::IN, &host.stop.bounds(None)).is_ok() {
+fn accept_loop(host: &Arc<Host>, tcp: &Option<TcpListener>, unix_listener: &Option<UnixListener>, backend: &Option<Arc<dyn ServerBackend>>) {
+    let num_connections = Arc::new(AtomicUsize::new(0));
+    let listeners: Vec<_> = tcp.iter().map(AsFd::as_fd).chain(unix_listener.iter().map(AsFd::as_fd)).collect();
+    while wait_any(&listeners, PollFlags::IN, &host.shutdown.wait_context(None)).is_ok() {
         if let Some(listener) = tcp
             && let Ok((socket, _)) = listener.accept()
         {
-            let tuned = sockets::tune(socket.as_fd());
-            if tuned.is_ok() {
-                admit(
-                    Connection { host: Arc::clone(host), fd: socket.into(), local: false, lanes: lanes.clone() },
-                    &open,
+            let configured = sockets::configure_tcp(socket.as_fd());
+            if configured.is_ok() {
+                spawn_connection(
+                    Connection { host: Arc::clone(host), fd: socket.into(), unix_listener: false, backend: backend.clone() },
+                    &num_connections,
                 );
             }
         }
-        if let Some(listener) = local
+        if let Some(listener) = unix_listener
             && let Ok((socket, _)) = listener.accept()
-            && sockets::same_user(socket.as_fd())
+            && sockets::is_same_user_or_root(socket.as_fd())
             && socket.set_nonblocking(true).is_ok()
         {
-            admit(Connection { host: Arc::clone(host), fd: socket.into(), local: true, lanes: lanes.clone() }, &open);
+            spawn_connection(Connection { host: Arc::clone(host), fd: socket.into(), unix_listener: true, backend: backend.clone() }, &num_connections);
         }
     }
 }
 
-fn admit(connection: Connection, open: &Arc<AtomicUsize>) {
-    if open.fetch_add(1, Ordering::AcqRel) >= CONNECTIONS {
-        open.fetch_sub(1, Ordering::AcqRel);
+fn spawn_connection(connection: Connection, num_connections: &Arc<AtomicUsize>) {
+    if num_connections.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
+        num_connections.fetch_sub(1, Ordering::AcqRel);
         return;
     }
-    let count = Arc::clone(open);
+    let count = Arc::clone(num_connections);
     let thread = thread::Builder::new().name("kv-serve".to_owned()).spawn(move || {
-        // Whatever ended it, closing the socket tells the peer.
-        let _ended = catch_unwind(AssertUnwindSafe(|| connection.serve()));
+        // Closing the socket reports any error or panic to the peer.
+        let _result = catch_unwind(AssertUnwindSafe(|| connection.serve()));
         drop(connection);
         count.fetch_sub(1, Ordering::AcqRel);
     });
     if thread.is_err() {
-        open.fetch_sub(1, Ordering::AcqRel);
+        num_connections.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 struct Connection {
     host: Arc<Host>,
     fd: OwnedFd,
-    /// Whether it is a local socket, which can carry descriptors.
-    local: bool,
-    lanes: Option<Arc<dyn Lanes>>,
+    /// Unix sockets can pass file descriptors.
+    unix_listener: bool,
+    backend: Option<Arc<dyn ServerBackend>>,
 }
 
 impl Connection {
     fn serve(&self) -> Result<(), TransferError> {
-        let mut patience = Some(FIRST_WORD);
-        // The grant in use while the peer moves bytes itself.
-        let mut begun: Option<Begun> = None;
-        // Dropped before `begun`: the peer's last writes must not meet pages that were given to others.
-        let mut lane: Option<Box<dyn Lane>> = None;
+        let mut timeout = Some(FIRST_REQUEST_TIMEOUT);
+        let mut one_sided: Option<OneSidedAccess> = None;
+        // Dropped before `one_sided`, so that late writes from the peer cannot hit reused pages.
+        let mut worker: Option<Box<dyn PeerWorker>> = None;
         loop {
-            if let Some(lane) = &lane {
-                lane.until_readable(self.fd.as_fd(), &self.host.stop.bounds(None))?;
+            if let Some(worker) = &worker {
+                worker.progress_until_readable(self.fd.as_fd(), &self.host.shutdown.wait_context(None))?;
             }
-            let request = self.read(patience)?;
+            let request = self.next_request(timeout)?;
             match request.op {
-                Op::Lane => self.open(&request, &mut lane)?,
-                Op::LanePull | Op::LanePush => self.talk(&request, lane.as_deref())?,
-                _ => self.perform(request, &mut begun)?,
+                Op::OpenWorker => self.open_worker(&request, &mut worker)?,
+                Op::MessagePull | Op::MessagePush => self.transfer_messages(&request, worker.as_deref())?,
+                _ => self.dispatch(request, &mut one_sided)?,
             }
-            patience = None;
+            timeout = None;
         }
     }
 
-    fn open(&self, request: &Request, lane: &mut Option<Box<dyn Lane>>) -> Result<(), TransferError> {
-        if let Err(refusal) = self.host.admit(ask(request), &request.pages) {
-            return self.refuse(refusal);
+    fn open_worker(&self, request: &Request, worker: &mut Option<Box<dyn PeerWorker>>) -> Result<(), TransferError> {
+        if let Err(reason) = self.host.authorize(access_request(request), &request.pages) {
+            return self.reject(reason);
         }
-        let Some(lanes) = self.lanes.clone() else { return self.refuse(Refusal::NotOffered) };
-        let len = request.limit_ms as usize;
-        if len > ADDRESS_MAX {
-            return Err(Refusal::Malformed.into());
+        let Some(backend) = self.backend.clone() else { return self.reject(PeerRejection::NotOffered) };
+        let len = request.timeout_ms as usize;
+        if len > MAX_ADDRESS_BYTES {
+            return Err(PeerRejection::Malformed.into());
         }
-        let mut peer = vec![0; len];
-        receive(self.fd.as_fd(), &mut peer, &self.host.stop.bounds(Some(REST)))?;
-        let opened = match lanes.open(&peer) {
-            Ok(opened) => lane.insert(opened),
+        let mut peer_address = vec![0; len];
+        receive(self.fd.as_fd(), &mut peer_address, &self.host.shutdown.wait_context(Some(IO_TIMEOUT)))?;
+        let opened = match backend.open_worker(&peer_address) {
+            Ok(opened) => worker.insert(opened),
             Err(error) => {
-                tracing::warn!(%error, "a peer's way into this process");
-                return self.refuse(Refusal::Busy);
+                tracing::warn!(%error, "failed to open UCX endpoint for peer");
+                return self.reject(PeerRejection::Busy);
             }
         };
-        self.answer(Ok(()), opened.address().len() as u32)?;
-        send(self.fd.as_fd(), opened.address(), &self.host.stop.bounds(Some(REST)))
+        self.respond(Ok(()), opened.address().len() as u32)?;
+        send(self.fd.as_fd(), opened.address(), &self.host.shutdown.wait_context(Some(IO_TIMEOUT)))
     }
 
-    fn read(&self, patience: Option<Duration>) -> Result<Request, TransferError> {
-        let read = self.receive(patience);
-        if let Err(error @ TransferError::Refused(_)) = &read {
-            self.answer(Err(error), 0)?;
+    fn next_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
+        let result = self.read_request(timeout);
+        if let Err(error @ TransferError::Rejected(_)) = &result {
+            self.respond(Err(error), 0)?;
         }
-        read
+        result
     }
 
-    fn receive(&self, patience: Option<Duration>) -> Result<Request, TransferError> {
-        let mut header = [0; HEADER];
-        // Whoever was served often asks again at once.
-        let bounds = self.host.stop.bounds(patience);
-        let bounds = if patience.is_none() { bounds.soon() } else { bounds };
-        receive(self.fd.as_fd(), &mut header, &bounds)?;
+    fn read_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
+        let mut header = [0; HEADER_BYTES];
+        // The next request often follows immediately, so spin on established connections.
+        let wait = self.host.shutdown.wait_context(timeout);
+        let wait = if timeout.is_none() { wait.with_spin() } else { wait };
+        receive(self.fd.as_fd(), &mut header, &wait)?;
         let header = Header::decode(&header)?;
-        let mut body = vec![0; header.body()];
-        receive(self.fd.as_fd(), &mut body, &self.host.stop.bounds(Some(REST)).soon())?;
-        Ok(header.with_body(&body)?)
+        let mut body = vec![0; header.body_len()];
+        receive(self.fd.as_fd(), &mut body, &self.host.shutdown.wait_context(Some(IO_TIMEOUT)).with_spin())?;
+        Ok(header.decode_body(&body)?)
     }
 
-    fn answer(&self, result: Result<(), &TransferError>, number: u32) -> Result<(), TransferError> {
-        send(self.fd.as_fd(), &answer(result, number), &self.host.stop.bounds(Some(REST)))
+    fn respond(&self, result: Result<(), &TransferError>, value: u32) -> Result<(), TransferError> {
+        send(self.fd.as_fd(), &encode_response(result, value), &self.host.shutdown.wait_context(Some(IO_TIMEOUT)))
     }
 
-    /// Says no; the connection stays open only for a peer whose token was known.
-    fn refuse(&self, refusal: Refusal) -> Result<(), TransferError> {
-        self.answer(Err(&refusal.into()), 0)?;
-        if refusal == Refusal::UnknownGrant { Err(refusal.into()) } else { Ok(()) }
+    /// Sends a rejection. Closes the connection if the token is unknown.
+    fn reject(&self, reason: PeerRejection) -> Result<(), TransferError> {
+        self.respond(Err(&reason.into()), 0)?;
+        if reason == PeerRejection::UnknownGrant { Err(reason.into()) } else { Ok(()) }
     }
 
-    fn perform(&self, request: Request, begun: &mut Option<Begun>) -> Result<(), TransferError> {
+    fn dispatch(&self, request: Request, one_sided: &mut Option<OneSidedAccess>) -> Result<(), TransferError> {
         match request.op {
             Op::Pull => self.pull(&request),
             Op::Push => self.push(&request),
             Op::Map | Op::MapWritable => self.map(&request),
-            Op::BeginPull | Op::BeginPush => self.begin(request, begun),
-            Op::Still => {
-                let Begun { granted, .. } = begun.as_ref().ok_or(TransferError::Refused(Refusal::Malformed))?;
-                match granted.alive(Instant::now()) {
-                    Ok(()) => self.answer(Ok(()), left_ms(granted)),
-                    Err(refusal) => self.answer(Err(&refusal.into()), 0),
+            Op::BeginPull | Op::BeginPush => self.begin_one_sided(request, one_sided),
+            Op::CheckLease => {
+                let OneSidedAccess { grant, .. } = one_sided.as_ref().ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+                match grant.check_valid(Instant::now()) {
+                    Ok(()) => self.respond(Ok(()), remaining_lease_ms(grant)),
+                    Err(reason) => self.respond(Err(&reason.into()), 0),
                 }
             }
             Op::End => {
-                let mut begun = begun.take().ok_or(TransferError::Refused(Refusal::Malformed))?;
-                let outcome = begun.end();
-                drop(begun);
-                self.answer(outcome.as_ref().copied(), 0)
+                let mut one_sided = one_sided.take().ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+                let outcome = one_sided.finish();
+                drop(one_sided);
+                self.respond(outcome.as_ref().copied(), 0)
             }
-            Op::Lane | Op::LanePull | Op::LanePush => Err(Refusal::Malformed.into()),
+            Op::OpenWorker | Op::MessagePull | Op::MessagePush => Err(PeerRejection::Malformed.into()),
         }
     }
 
-    /// Pages as messages, over the lane that the peer opened on this connection.
-    fn talk(&self, request: &Request, lane: Option<&dyn Lane>) -> Result<(), TransferError> {
-        let lane = lane.ok_or(TransferError::Refused(Refusal::Malformed))?;
-        let (region, granted) = match self.host.admit(ask(request), &request.pages) {
-            Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse(refusal),
+    /// Transfers pages as active messages through this connection's UCX worker.
+    fn transfer_messages(&self, request: &Request, worker: Option<&dyn PeerWorker>) -> Result<(), TransferError> {
+        let worker = worker.ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+        let (region, grant) = match self.host.authorize(access_request(request), &request.pages) {
+            Ok(authorized) => authorized,
+            Err(reason) => return self.reject(reason),
         };
-        let alive = || Ok(granted.alive(Instant::now())?);
+        let check_lease = || Ok(grant.check_valid(Instant::now())?);
         let Request { pages, checksums, .. } = request;
-        let bounds = self.host.stop.bounds(Some(limit(request)));
-        let job = Job { region: &region, pages, checksums, fd: self.fd.as_fd(), bounds: &bounds, alive: &alive };
-        let push = request.op == Op::LanePush;
-        if push {
-            lane.expect(&job, self.lock_destination(&region, request, &granted)?);
+        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
+        let transfer = MessageTransfer { region: &region, pages, checksums, fd: self.fd.as_fd(), wait: &wait, check_lease: &check_lease };
+        let is_push = request.op == Op::MessagePush;
+        if is_push {
+            worker.start_receive(&transfer, self.lock_destination(&region, request, &grant)?);
         }
-        self.answer(Ok(()), 0)?;
-        let moved = if push { lane.take(&job) } else { lane.send(&job) };
-        let outcome = moved.and_then(|()| alive());
-        drop(granted);
+        self.respond(Ok(()), 0)?;
+        let result = if is_push { worker.finish_receive(&transfer) } else { worker.send(&transfer) };
+        let outcome = result.and_then(|()| check_lease());
+        drop(grant);
         match &outcome {
-            Ok(()) | Err(TransferError::Checksum { .. } | TransferError::Refused(_)) => {
-                self.answer(outcome.as_ref().copied(), 0)
+            Ok(()) | Err(TransferError::Checksum { .. } | TransferError::Rejected(_)) => {
+                self.respond(outcome.as_ref().copied(), 0)
             }
             Err(error) => Err(error.clone()),
         }
     }
 
-    /// Write-locks the pages of a push. Overlapping pages are a protocol violation and close the connection.
+    /// Write-locks the pages of a push. Overlapping pages are a protocol violation and close the
+    /// connection.
     fn lock_destination(
         &self,
         region: &Region,
         request: &Request,
-        granted: &Use,
+        grant: &GrantGuard,
     ) -> Result<RegionGuard, TransferError> {
-        let bounds = self.host.stop.bounds(Some(limit(request)));
+        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
         region.lock_destination(&request.pages, || {
-            granted.alive(Instant::now())?;
-            bounds.halted()
+            grant.check_valid(Instant::now())?;
+            wait.check_active()
         })
     }
 
-    fn begin(&self, request: Request, begun: &mut Option<Begun>) -> Result<(), TransferError> {
-        let (region, granted) = match self.host.admit(ask(&request), &request.pages) {
-            Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse(refusal),
+    fn begin_one_sided(&self, request: Request, one_sided: &mut Option<OneSidedAccess>) -> Result<(), TransferError> {
+        let (region, grant) = match self.host.authorize(access_request(&request), &request.pages) {
+            Ok(authorized) => authorized,
+            Err(reason) => return self.reject(reason),
         };
         let push = match request.op {
-            Op::BeginPush => Some((self.lock_destination(&region, &request, &granted)?, request)),
+            Op::BeginPush => Some((self.lock_destination(&region, &request, &grant)?, request)),
             _ => None,
         };
-        let left = left_ms(&granted);
-        *begun = Some(Begun { push, granted });
-        self.answer(Ok(()), left)
+        let lease_ms = remaining_lease_ms(&grant);
+        *one_sided = Some(OneSidedAccess { push, grant });
+        self.respond(Ok(()), lease_ms)
     }
 
     fn pull(&self, request: &Request) -> Result<(), TransferError> {
-        let (region, granted) = match self.host.admit(ask(request), &request.pages) {
-            Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse(refusal),
+        let (region, grant) = match self.host.authorize(access_request(request), &request.pages) {
+            Ok(authorized) => authorized,
+            Err(reason) => return self.reject(reason),
         };
-        let bounds = self.host.stop.bounds(Some(limit(request)));
-        send(self.fd.as_fd(), &answer(Ok(()), 0), &bounds)?;
-        for segment in cut(&request.pages) {
-            // A lease that ends on the way ends the stream.
-            if let Err(refusal) = granted.alive(Instant::now()) {
-                return send(self.fd.as_fd(), &answer(Err(&refusal.into()), 0), &bounds);
+        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
+        send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait)?;
+        for segment in split_segments(&request.pages) {
+            if let Err(reason) = grant.check_valid(Instant::now()) {
+                return send(self.fd.as_fd(), &encode_response(Err(&reason.into()), 0), &wait);
             }
-            let go = answer(Ok(()), segment.bytes);
-            send_segment(self.fd.as_fd(), &go, &region, &request.pages, &segment, &bounds)?;
+            let header = encode_response(Ok(()), segment.bytes);
+            send_segment(self.fd.as_fd(), &header, &region, &request.pages, &segment, &wait)?;
         }
-        // What was read after the last look counts only if the lease still runs.
-        match granted.alive(Instant::now()) {
-            Ok(()) => send(self.fd.as_fd(), &answer(Ok(()), 0), &bounds),
-            Err(refusal) => send(self.fd.as_fd(), &answer(Err(&refusal.into()), 0), &bounds),
+        // The last segment is valid only if the lease outlasted the read.
+        match grant.check_valid(Instant::now()) {
+            Ok(()) => send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait),
+            Err(reason) => send(self.fd.as_fd(), &encode_response(Err(&reason.into()), 0), &wait),
         }
     }
 
     fn push(&self, request: &Request) -> Result<(), TransferError> {
-        let (region, granted) = match self.host.admit(ask(request), &request.pages) {
-            Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse(refusal),
+        let (region, grant) = match self.host.authorize(access_request(request), &request.pages) {
+            Ok(authorized) => authorized,
+            Err(reason) => return self.reject(reason),
         };
-        let bounds = self.host.stop.bounds(Some(limit(request)));
-        let mut guard = self.lock_destination(&region, request, &granted)?;
-        send(self.fd.as_fd(), &answer(Ok(()), 0), &bounds)?;
-        let mut intake = Intake::new(&mut guard, &request.pages, &request.checksums);
-        for segment in cut(&request.pages) {
-            let alive = granted.alive(Instant::now()).map_err(TransferError::from);
-            let taken = alive.and_then(|()| intake.take(self.fd.as_fd(), &segment, &bounds).map(drop));
-            match taken {
+        let wait = self.host.shutdown.wait_context(Some(request_timeout(request)));
+        let mut guard = self.lock_destination(&region, request, &grant)?;
+        send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait)?;
+        let mut receiver = PageReceiver::new(&mut guard, &request.pages, &request.checksums);
+        for segment in split_segments(&request.pages) {
+            let lease_status = grant.check_valid(Instant::now()).map_err(TransferError::from);
+            let result = lease_status.and_then(|()| receiver.receive_segment(self.fd.as_fd(), &segment, &wait).map(drop));
+            match result {
                 Ok(()) => {}
-                Err(error @ (TransferError::Checksum { .. } | TransferError::Refused(_))) => {
-                    // Said at once, so that the peer stops. What it has sent by then is read, or the reset that closing
-                    // would cause could overtake the answer.
+                Err(error @ (TransferError::Checksum { .. } | TransferError::Rejected(_))) => {
+                    // Report the error immediately so that the peer stops. Then drain the socket,
+                    // because closing with unread data sends a reset that could overtake the
+                    // response.
                     drop(guard);
-                    drop(granted);
-                    self.answer(Err(&error), 0)?;
-                    drain(self.fd.as_fd(), &bounds)?;
+                    drop(grant);
+                    self.respond(Err(&error), 0)?;
+                    drain(self.fd.as_fd(), &wait)?;
                     return Err(error);
                 }
                 Err(error) => return Err(error),
             }
         }
         drop(guard);
-        drop(granted);
-        self.answer(Ok(()), 0)
+        drop(grant);
+        self.respond(Ok(()), 0)
     }
 
     fn map(&self, request: &Request) -> Result<(), TransferError> {
         let writable = request.op == Op::MapWritable;
-        let region = match self.host.admit(ask(request), &request.pages) {
-            Ok((region, _)) if self.local && region.fd().is_some() => region,
-            Ok(_) => return self.refuse(Refusal::NotOffered),
-            Err(refusal) => return self.refuse(refusal),
+        let region = match self.host.authorize(access_request(request), &request.pages) {
+            Ok((region, _)) if self.unix_listener && region.fd().is_some() => region,
+            Ok(_) => return self.reject(PeerRejection::NotOffered),
+            Err(reason) => return self.reject(reason),
         };
-        let bytes: [u8; ANSWER] = answer(Ok(()), 0);
+        let bytes: [u8; RESPONSE_BYTES] = encode_response(Ok(()), 0);
         sockets::send_with_fd(
             self.fd.as_fd(),
             &bytes,
-            region.share(writable)?.as_fd(),
-            &self.host.stop.bounds(Some(REST)),
+            region.reopen_fd(writable)?.as_fd(),
+            &self.host.shutdown.wait_context(Some(IO_TIMEOUT)),
         )
     }
 }
 
-fn ask(request: &Request) -> Ask {
-    let push = matches!(request.op, Op::Push | Op::BeginPush | Op::MapWritable | Op::LanePush);
-    let direction = if push { Direction::Push } else { Direction::Pull };
-    Ask { token: request.token, direction, region: request.region }
+fn access_request(request: &Request) -> AccessRequest {
+    let is_push = matches!(request.op, Op::Push | Op::BeginPush | Op::MapWritable | Op::MessagePush);
+    let direction = if is_push { Direction::Push } else { Direction::Pull };
+    AccessRequest { token: request.token, direction, region: request.region }
 }
 
-/// The rest of a lease, ms, rounded up so that the peer does not ask for nothing.
-fn left_ms(granted: &Use) -> u32 {
-    u32::try_from(granted.left(Instant::now()).as_millis()).unwrap_or(u32::MAX).saturating_add(1)
+/// Remaining lease time, rounded up so that the peer does not recheck too early.
+fn remaining_lease_ms(grant: &GrantGuard) -> u32 {
+    u32::try_from(grant.remaining(Instant::now()).as_millis()).unwrap_or(u32::MAX).saturating_add(1)
 }
 
-fn limit(request: &Request) -> Duration {
-    Duration::from_millis(u64::from(request.limit_ms)).min(LIMIT_MAX)
+fn request_timeout(request: &Request) -> Duration {
+    Duration::from_millis(u64::from(request.timeout_ms)).min(MAX_TRANSFER_TIMEOUT)
 }
 
-/// Where a listener listens, as a peer must dial it.
-pub(crate) fn advertised(listener: &TcpListener, advertise: Option<std::net::IpAddr>) -> Option<SocketAddr> {
+pub(crate) fn advertised_addr(listener: &TcpListener, advertise: Option<std::net::IpAddr>) -> Option<SocketAddr> {
     let bound = listener.local_addr().ok()?;
     Some(SocketAddr::new(advertise.unwrap_or(bound.ip()), bound.port()))
 }

@@ -1,51 +1,48 @@
-//! What the serving side wants of a transport that works inside this process, for a peer: UCX.
-//!
-//! Called by the serving side; implemented by the transport. Never: touches a page before the gate said yes.
+//! Interface between the data plane server and a transport that needs a server-side worker (UCX).
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use crate::batch::Checksums;
 use crate::error::TransferError;
-use crate::host::Serving;
+use crate::host::ServerWaitContext;
 use crate::region::Region;
 use crate::region::RegionGuard;
 use crate::page_io::PageList;
 
-/// What makes one-sided operations and messages possible on a connection.
-pub(crate) trait Lanes: Send + Sync + 'static {
-    /// An end for one peer, to be driven by the thread that asked for it; `peer` is the peer's address, empty for one that
-    /// wants no messages.
-    fn open(self: Arc<Self>, peer: &[u8]) -> Result<Box<dyn Lane>, TransferError>;
+/// Creates per-connection workers.
+pub(crate) trait ServerBackend: Send + Sync + 'static {
+    /// Creates a worker that the calling thread must drive. `peer_address` is empty in one-sided
+    /// mode.
+    fn open_worker(self: Arc<Self>, peer_address: &[u8]) -> Result<Box<dyn PeerWorker>, TransferError>;
 }
 
-/// Pages that travel as messages.
-pub(crate) struct Job<'a> {
+/// An authorized transfer of pages as active messages.
+pub(crate) struct MessageTransfer<'a> {
     pub(crate) region: &'a Region,
     pub(crate) pages: PageList<'a>,
-    /// What they must hash to, where they arrive.
+    /// Verified by the receiver.
     pub(crate) checksums: &'a Checksums,
-    /// The connection: whatever comes on it meanwhile is the peer's end.
+    /// The control connection. Any input during the transfer is treated as a disconnect.
     pub(crate) fd: BorrowedFd<'a>,
-    pub(crate) bounds: &'a Serving<'a>,
-    /// Whether the lease still runs.
-    pub(crate) alive: &'a dyn Fn() -> Result<(), TransferError>,
+    pub(crate) wait: &'a ServerWaitContext<'a>,
+    pub(crate) check_lease: &'a dyn Fn() -> Result<(), TransferError>,
 }
 
-/// One peer's way into this process. When it is dropped, nothing that the peer asked for happens any more.
-pub(crate) trait Lane {
-    /// Where the peer's operations are to go.
+/// Server-side worker for one peer. Dropping it aborts the peer's outstanding operations.
+pub(crate) trait PeerWorker {
+    /// The worker address that the peer connects to.
     fn address(&self) -> &[u8];
 
-    /// Lets the peer's operations happen until a message has come on the connection.
-    fn until_readable(&self, fd: BorrowedFd<'_>, bounds: &Serving<'_>) -> Result<(), TransferError>;
+    /// Drives the worker until the control connection is readable.
+    fn progress_until_readable(&self, fd: BorrowedFd<'_>, wait: &ServerWaitContext<'_>) -> Result<(), TransferError>;
 
-    /// Sends pages. On return their memory is not read any more.
-    fn send(&self, job: &Job<'_>) -> Result<(), TransferError>;
+    /// Sends the pages, which are no longer read after this returns.
+    fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError>;
 
-    /// Starts receiving into the job's pages, which `guard` has write-locked.
-    fn expect(&self, job: &Job<'_>, guard: RegionGuard);
+    /// Starts receiving into the pages that `guard` has write-locked.
+    fn start_receive(&self, transfer: &MessageTransfer<'_>, guard: RegionGuard);
 
-    /// Waits until all that is expected is in place and good. On return nothing is written any more.
-    fn take(&self, job: &Job<'_>) -> Result<(), TransferError>;
+    /// Waits until all pages are received and verified. No writes occur after this returns.
+    fn finish_receive(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError>;
 }

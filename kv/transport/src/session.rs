@@ -1,9 +1,7 @@
-//! The connection to one peer over one transport, with the thread that moves its bytes.
+//! Client session with one peer over one transport.
 //!
-//! Called by the transfer agent; calls a transport's wire. One thread a session, asleep soon after there is nothing to do: a
-//! copy of megabytes must not hold a runtime's worker, and a blocking thread needs no runtime at all, so the data plane
-//! works the same under any. Batches of one session run in the order of their posts.
-//! Never: lets one batch's failure reach the next. Bounds: `QUEUE` batches wait; each ends by its own deadline.
+//! A dedicated thread runs batches in submission order, so large copies never block an async
+//! runtime. Each batch has its own timeout, and a failed batch does not affect the next.
 
 use std::panic::AssertUnwindSafe;
 use std::panic::catch_unwind;
@@ -24,36 +22,36 @@ use std::time::Instant;
 use crate::batch::Batch;
 use crate::descriptor::HostId;
 use crate::descriptor::TransportKind;
-use crate::error::Refusal;
+use crate::error::PeerRejection;
 use crate::error::TransferError;
-use crate::transfer::Done;
-use crate::transfer::Progress;
+use crate::transfer::TransferStats;
+use crate::transfer::TransferProgress;
 use crate::transfer::Transfer;
-use crate::poll::Kick;
-use crate::poll::watch;
+use crate::poll::WakeEvent;
+use crate::poll::spin_until;
 
-/// Batches that wait in one session.
-pub const QUEUE: usize = 64;
-/// Smaller batches say more of latency than of bandwidth.
-const TELLING_BYTES: u64 = 256 << 10;
+/// Maximum number of queued batches per session.
+pub const MAX_QUEUED_BATCHES: usize = 64;
+/// Smaller batches are dominated by latency and do not update the bandwidth estimate.
+const MIN_BANDWIDTH_SAMPLE_BYTES: u64 = 256 << 10;
 
-/// Moves the bytes of one batch after another. After an error it must be able to take the next batch.
-pub(crate) trait Wire: 'static {
-    /// Moves one batch that fits its local region. On return nothing touches its pages any more.
-    fn run(&mut self, batch: &Batch, progress: &Progress) -> Result<(), TransferError>;
-    /// Does what the outcome of the last batch need not wait for. Never waits.
-    fn afterwards(&mut self) {}
+/// Transport-specific side of a session. Must remain usable after an error.
+pub(crate) trait TransportClient: 'static {
+    /// Transfers a validated batch. Its pages are no longer accessed after this returns.
+    fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError>;
+    /// Runs deferred work after the batch's result is published. Must not block.
+    fn after_batch(&mut self) {}
 }
 
-/// Bytes per second, learned: each transfer moves the estimate a fifth of the way.
+/// EWMA of bytes per second, with alpha 0.2.
 #[derive(Debug, Default)]
-struct Bandwidth(AtomicU64);
+struct BandwidthEstimator(AtomicU64);
 
-impl Bandwidth {
-    fn learn(&self, bytes: u64, took: Duration) {
-        let seen = bytes as f64 / took.as_secs_f64().max(1e-9);
-        let known = self.get();
-        let next = known.map_or(seen, |known| known + (seen - known) * 0.2);
+impl BandwidthEstimator {
+    fn record(&self, bytes: u64, elapsed: Duration) {
+        let sample = bytes as f64 / elapsed.as_secs_f64().max(1e-9);
+        let estimate = self.get();
+        let next = estimate.map_or(sample, |estimate| estimate + (sample - estimate) * 0.2);
         self.0.store(next.to_bits(), Ordering::Relaxed);
     }
 
@@ -66,50 +64,50 @@ impl Bandwidth {
 }
 
 #[derive(Debug)]
-struct Shared {
-    kick: Arc<Kick>,
+struct SessionState {
+    wake_event: Arc<WakeEvent>,
     closing: AtomicBool,
-    current: Mutex<Option<Arc<Progress>>>,
-    bandwidth: Bandwidth,
+    current: Mutex<Option<Arc<TransferProgress>>>,
+    bandwidth: BandwidthEstimator,
 }
 
-impl Shared {
-    fn current(&self, progress: Option<Arc<Progress>>) {
+impl SessionState {
+    fn set_current(&self, progress: Option<Arc<TransferProgress>>) {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = progress;
     }
 }
 
-/// A connection to a peer's memory. Dropping it cancels what it has not done.
+/// A connection to a peer's memory. Dropping it cancels unfinished transfers.
 #[derive(Debug)]
 pub struct Session {
     kind: TransportKind,
     peer: HostId,
-    jobs: SyncSender<(Batch, Arc<Progress>)>,
-    shared: Arc<Shared>,
+    jobs: SyncSender<(Batch, Arc<TransferProgress>)>,
+    shared: Arc<SessionState>,
 }
 
 impl Session {
-    /// Starts the thread around a wire.
-    pub(crate) fn start(kind: TransportKind, peer: HostId, wire: impl Wire + Send) -> Result<Self, TransferError> {
-        Self::start_on(kind, peer, || wire)
+    pub(crate) fn start(kind: TransportKind, peer: HostId, client: impl TransportClient + Send) -> Result<Self, TransferError> {
+        Self::start_with(kind, peer, || client)
     }
 
-    /// Starts the thread, which makes its wire itself: for one that may not leave its thread.
-    pub(crate) fn start_on<W: Wire>(
+    /// Constructs the client on the session thread, for clients that are not `Send`.
+    pub(crate) fn start_with<W: TransportClient>(
         kind: TransportKind,
         peer: HostId,
-        wire: impl FnOnce() -> W + Send + 'static,
+        make_client: impl FnOnce() -> W + Send + 'static,
     ) -> Result<Self, TransferError> {
-        let (jobs, queue) = sync_channel(QUEUE);
+        let (jobs, queue) = sync_channel(MAX_QUEUED_BATCHES);
         let (closing, current) = (AtomicBool::new(false), Mutex::new(None));
-        let shared = Shared { kick: Arc::new(Kick::new()?), closing, current, bandwidth: Bandwidth::default() };
+        let shared = SessionState { wake_event: Arc::new(WakeEvent::new()?), closing, current, bandwidth: BandwidthEstimator::default() };
         let shared = Arc::new(shared);
         let thread = thread::Builder::new().name(format!("kv-{kind}"));
-        let theirs = Arc::clone(&shared);
-        // Not joined: it ends with its queue, and a batch's hold says when its pages are quiet.
+        let thread_state = Arc::clone(&shared);
+        // The thread is detached and exits when the queue closes. Batch guards keep pages reserved
+        // until then.
         thread.spawn(move || {
-            if catch_unwind(AssertUnwindSafe(|| work(wire(), &queue, &theirs))).is_err() {
-                fail_transfers(&queue, &theirs);
+            if catch_unwind(AssertUnwindSafe(|| run_session(make_client(), &queue, &thread_state))).is_err() {
+                fail_transfers(&queue, &thread_state);
             }
         })?;
         Ok(Self { kind, peer, jobs, shared })
@@ -121,37 +119,37 @@ impl Session {
         self.kind
     }
 
-    /// The other side.
+    /// The peer's host ID.
     #[must_use]
     pub fn peer(&self) -> HostId {
         self.peer
     }
 
-    /// Measured bytes per second; `None` before the first transfer of some size.
+    /// Estimated bytes per second, or `None` until a transfer of at least 256 KiB has succeeded.
     #[must_use]
     pub fn bandwidth(&self) -> Option<f64> {
         self.shared.bandwidth.get()
     }
 
-    /// Starts a transfer. Never blocks; whatever is wrong is the transfer's outcome: `OutOfBounds` for local pages,
-    /// `Refused(Busy)` when [`QUEUE`] batches wait.
-    pub fn post(&self, batch: Batch) -> Transfer {
-        let until = Instant::now() + batch.deadline;
-        let progress = Progress::new(Arc::clone(&self.shared.kick), until);
-        let transfer = Transfer::of(Arc::clone(&progress));
-        if let Err(error) = batch.check() {
-            progress.end(Err(error));
+    /// Queues a batch without blocking. Errors are reported through the transfer, including
+    /// `OutOfBounds` for invalid local pages and `Rejected(Busy)` beyond [`MAX_QUEUED_BATCHES`].
+    pub fn submit(&self, batch: Batch) -> Transfer {
+        let deadline = Instant::now() + batch.timeout;
+        let progress = TransferProgress::new(Arc::clone(&self.shared.wake_event), deadline);
+        let transfer = Transfer::new(Arc::clone(&progress));
+        if let Err(error) = batch.validate() {
+            progress.finish(Err(error));
             return transfer;
         }
         match self.jobs.try_send((batch, progress)) {
             Ok(()) => {}
             Err(TrySendError::Full((batch, progress))) => {
                 drop(batch);
-                progress.end(Err(Refusal::Busy.into()));
+                progress.finish(Err(PeerRejection::Busy.into()));
             }
             Err(TrySendError::Disconnected((batch, progress))) => {
                 drop(batch);
-                progress.end(Err(TransferError::PeerGone));
+                progress.finish(Err(TransferError::PeerDisconnected));
             }
         }
         transfer
@@ -162,42 +160,44 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.shared.closing.store(true, Ordering::Release);
         if let Some(progress) = &*self.shared.current.lock().unwrap_or_else(PoisonError::into_inner) {
-            progress.give_up();
+            progress.cancel();
         }
     }
 }
 
-/// Fails the current transfer and all later ones after a transport panic, so that the caller reconnects.
-fn fail_transfers(queue: &Receiver<(Batch, Arc<Progress>)>, shared: &Shared) {
+/// Fails the current transfer and all later ones after a transport panic, so that the caller
+/// reconnects.
+fn fail_transfers(queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &SessionState) {
     let current = shared.current.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(progress) = current {
-        progress.end(Err(TransferError::PeerGone));
+        progress.finish(Err(TransferError::PeerDisconnected));
     }
     for (batch, progress) in queue {
         drop(batch);
-        progress.end(Err(TransferError::PeerGone));
+        progress.finish(Err(TransferError::PeerDisconnected));
     }
 }
 
-fn work(mut wire: impl Wire, queue: &Receiver<(Batch, Arc<Progress>)>, shared: &Shared) {
-    // One batch is often followed by the next at once.
-    let next = || watch(|| queue.try_recv().ok()).or_else(|| queue.recv().ok());
+fn run_session(mut client: impl TransportClient, queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &SessionState) {
+    // Batches often arrive back to back, so spin before blocking.
+    let next = || spin_until(|| queue.try_recv().ok()).or_else(|| queue.recv().ok());
     while let Some((batch, progress)) = next() {
-        shared.current(Some(Arc::clone(&progress)));
-        // Looked at after `current` is set: a session that closes sees one of the two.
+        shared.set_current(Some(Arc::clone(&progress)));
+        // Checked after setting `current`, so that either this check or `Session::drop` cancels the
+        // batch.
         if shared.closing.load(Ordering::Acquire) {
-            progress.give_up();
+            progress.cancel();
         }
-        let began = Instant::now();
-        let outcome = progress.halted().and_then(|()| wire.run(&batch, &progress));
-        let (bytes, took) = (batch.bytes(), began.elapsed());
-        if outcome.is_ok() && bytes >= TELLING_BYTES {
-            shared.bandwidth.learn(bytes, took);
+        let start = Instant::now();
+        let outcome = progress.check_active().and_then(|()| client.run(&batch, &progress));
+        let (bytes, elapsed) = (batch.bytes(), start.elapsed());
+        if outcome.is_ok() && bytes >= MIN_BANDWIDTH_SAMPLE_BYTES {
+            shared.bandwidth.record(bytes, elapsed);
         }
-        shared.current(None);
-        // The hold goes before the outcome is known: whoever awaits may reuse the pages at once.
+        shared.set_current(None);
+        // Drop the guard before publishing the result: the caller may reuse the pages immediately.
         drop(batch);
-        progress.end(outcome.map(|()| Done { bytes, took }));
-        wire.afterwards();
+        progress.finish(outcome.map(|()| TransferStats { bytes, elapsed }));
+        client.after_batch();
     }
 }

@@ -1,12 +1,13 @@
-//! The transport between processes of one machine: both map one memory, and this side copies.
+//! Shared-memory transport: the client maps the peer's region and copies the pages itself.
 //!
-//! Called by the fabric; calls the copy. A local socket carries the region's descriptor once (read-only unless the grant
-//! is to push), and before and after each batch one short message, so that the owner's gate decides, its grant counts a
-//! use, and its death or its freeze is seen. A peer that maps a region can read all of it: `shm` is offered to processes
-//! of the same user only, checked by the kernel's word for it.
-//! A small pull whose pages have checksums is copied while the owner decides: it waits for the owner's yes before it counts, and
-//! what its checksums vouch for needs no second word, so its end is told after it is over, and the answer is not waited for.
-//! Never: lets what was copied count before the owner's gate said yes.
+//! A Unix socket passes the region's memfd once (read-only for pulls) and carries a control message
+//! before and after each batch. These authorize the batch, mark the grant as in use and detect a
+//! dead or stalled owner. A mapping exposes the whole region, so peers must run as the same user or
+//! root (`SO_PEERCRED`).
+//!
+//! Small pulls with checksums are copied speculatively while authorization is pending, and succeed
+//! only once authorized. The checksums replace the final lease check, so `End` is sent after
+//! completion without waiting for its response.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
@@ -23,240 +24,237 @@ use crate::batch::Batch;
 use crate::batch::Checksums;
 use crate::batch::Direction;
 use crate::batch::RegionId;
-use crate::descriptor::Descriptor;
+use crate::descriptor::RegionDescriptor;
 use crate::descriptor::HostId;
-use crate::descriptor::Offer;
+use crate::descriptor::TransportOffer;
 use crate::descriptor::TransportKind;
-use crate::error::Refusal;
+use crate::error::PeerRejection;
 use crate::error::TransferError;
 use crate::in_process::copy_pages;
-use crate::protocol::ANSWER;
+use crate::protocol::RESPONSE_BYTES;
 use crate::protocol::Op;
 use crate::protocol::Request;
-use crate::protocol::read_answer;
+use crate::protocol::decode_response;
 use crate::region::Region;
 use crate::session::Session;
-use crate::session::Wire;
+use crate::session::TransportClient;
 use crate::sockets;
-use crate::tcp::answered;
-use crate::tcp::request;
-use crate::transfer::Progress;
-use crate::poll::Bounds;
-use crate::poll::hung_up;
+use crate::tcp::read_response;
+use crate::tcp::build_request;
+use crate::transfer::TransferProgress;
+use crate::poll::WaitContext;
+use crate::poll::is_closed;
 use crate::poll::receive;
 use crate::poll::send;
 
-/// Reaches hosts of this machine and this user.
+/// Transport between processes of the same user on one machine.
 #[derive(Debug)]
-pub struct Shm {
-    name: String,
-    machine: String,
-    /// Regions that have a descriptor to pass.
-    shared: Mutex<Vec<RegionId>>,
+pub struct ShmTransport {
+    socket_name: String,
+    boot_id: String,
+    /// Regions backed by a memfd.
+    shared_regions: Mutex<Vec<RegionId>>,
 }
 
-impl Shm {
-    /// For the host that listens at its local name, on this boot of this machine.
-    pub(crate) fn new(host: HostId, machine: &str) -> Self {
-        Self { name: sockets::local_name(host), machine: machine.to_owned(), shared: Mutex::default() }
+impl ShmTransport {
+    pub(crate) fn new(host: HostId, boot_id: &str) -> Self {
+        Self { socket_name: sockets::unix_socket_name(host), boot_id: boot_id.to_owned(), shared_regions: Mutex::default() }
     }
 }
 
-impl Transport for Shm {
+impl Transport for ShmTransport {
     fn kind(&self) -> TransportKind {
         TransportKind::Shm
     }
 
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
         if region.fd().is_some() {
-            self.shared.lock().unwrap_or_else(PoisonError::into_inner).push(id);
+            self.shared_regions.lock().unwrap_or_else(PoisonError::into_inner).push(id);
         }
         Ok(())
     }
 
-    fn offer(&self, region: RegionId) -> Option<Offer> {
-        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        let address = self.name.clone();
-        shared.contains(&region).then_some(Offer { kind: TransportKind::Shm, address })
+    fn offer(&self, region: RegionId) -> Option<TransportOffer> {
+        let shared_regions = self.shared_regions.lock().unwrap_or_else(PoisonError::into_inner);
+        let address = self.socket_name.clone();
+        shared_regions.contains(&region).then_some(TransportOffer { kind: TransportKind::Shm, address })
     }
 
-    fn connect(&self, peer: &Descriptor) -> Result<Session, TransferError> {
-        let name =
-            peer.address(TransportKind::Shm).filter(|_| peer.machine == self.machine && !self.machine.is_empty());
-        let name = name.ok_or_else(|| TransferError::Unreachable("no shared memory with the peer".to_owned()))?;
-        let wire = ShmWire { name: name.to_owned(), socket: None, untold: None, owed: false, maps: HashMap::new() };
-        Session::start(TransportKind::Shm, peer.host, wire)
+    fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
+        let socket_name =
+            peer.address(TransportKind::Shm).filter(|_| peer.boot_id == self.boot_id && !self.boot_id.is_empty());
+        let socket_name = socket_name.ok_or_else(|| TransferError::Unreachable("no shared memory with the peer".to_owned()))?;
+        let client = ShmClient { socket_name: socket_name.to_owned(), socket: None, deferred_end: None, response_pending: false, mappings: HashMap::new() };
+        Session::start(TransportKind::Shm, peer.host, client)
     }
 }
 
-/// Pulls of at most so many bytes are copied while the owner decides; for larger ones its answer costs nothing beside the copy.
-const SMALL: u64 = 1 << 20;
+/// Above this size, the authorization round trip is negligible compared with the copy.
+const MAX_SPECULATIVE_BYTES: u64 = 1 << 20;
 
-struct ShmWire {
-    name: String,
+struct ShmClient {
+    socket_name: String,
     socket: Option<OwnedFd>,
-    /// What is to be told of the end of the last batch.
-    untold: Option<Vec<u8>>,
-    /// The owner still has to answer an end that was not waited for.
-    owed: bool,
-    /// The peer's regions that were mapped, to read or to write. A host's name is its own for ever, so they stay valid.
-    maps: HashMap<(RegionId, Direction), Region>,
+    /// Encoded `End` request for the last batch, not yet sent.
+    deferred_end: Option<Vec<u8>>,
+    /// Whether the response to a deferred `End` is still unread.
+    response_pending: bool,
+    /// Cached mappings of the peer's regions. Host IDs are never reused, so entries stay valid.
+    mappings: HashMap<(RegionId, Direction), Region>,
 }
 
-impl Wire for ShmWire {
-    fn run(&mut self, batch: &Batch, progress: &Progress) -> Result<(), TransferError> {
-        let socket = match self.socket.take().filter(|socket| !hung_up(socket.as_fd())) {
+impl TransportClient for ShmClient {
+    fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
+        let socket = match self.socket.take().filter(|socket| !is_closed(socket.as_fd())) {
             Some(socket) => socket,
             None => {
-                (self.owed, self.untold) = (false, None);
-                sockets::dial_local(&self.name, progress)?
+                (self.response_pending, self.deferred_end) = (false, None);
+                sockets::connect_unix(&self.socket_name, progress)?
             }
         };
-        // A socket that goes with an error tells the owner that nobody touches the pages any more.
-        let known = self.maps.get(&(batch.remote, batch.direction)).cloned();
-        let small = batch.direction == Direction::Pull && batch.bytes() <= SMALL;
-        match known {
-            Some(remote) if small && batch.checksums != Checksums::None => {
-                self.copy_meanwhile(&socket, batch, &remote, progress)?;
+        // An error drops the socket, which releases the grant on the owner.
+        let cached = self.mappings.get(&(batch.remote, batch.direction)).cloned();
+        let is_small_pull = batch.direction == Direction::Pull && batch.bytes() <= MAX_SPECULATIVE_BYTES;
+        match cached {
+            Some(remote) if is_small_pull && batch.checksums != Checksums::None => {
+                self.copy_speculatively(&socket, batch, &remote, progress)?;
             }
-            known => {
-                self.settle(&socket, progress)?;
-                let remote = known.map_or_else(|| self.map(&socket, batch, progress), Ok)?;
-                let mut begun = Begun::ask(&socket, batch, Checksums::None, progress)?;
-                copy_pages(batch, &remote, progress, || begun.look())?;
-                begun.end()?;
+            cached => {
+                self.discard_pending_response(&socket, progress)?;
+                let remote = cached.map_or_else(|| self.map_region(&socket, batch, progress), Ok)?;
+                let mut transfer = OneSidedTransfer::begin(&socket, batch, Checksums::None, progress)?;
+                copy_pages(batch, &remote, progress, || transfer.check_lease())?;
+                transfer.finish()?;
             }
         }
         self.socket = Some(socket);
         Ok(())
     }
 
-    fn afterwards(&mut self) {
-        let Some(end) = self.untold.take() else { return };
-        let told = self.socket.as_ref().and_then(|socket| io::write(socket, &end).ok());
-        self.owed = told == Some(end.len());
-        if !self.owed {
-            // A connection that goes says the same.
+    fn after_batch(&mut self) {
+        let Some(end) = self.deferred_end.take() else { return };
+        let written = self.socket.as_ref().and_then(|socket| io::write(socket, &end).ok());
+        self.response_pending = written == Some(end.len());
+        if !self.response_pending {
+            // Closing the connection also ends the transfer.
             self.socket = None;
         }
     }
 }
 
-impl ShmWire {
-    /// Takes the answer that was not waited for; what it says was of no use.
-    fn settle(&mut self, socket: &OwnedFd, progress: &Progress) -> Result<(), TransferError> {
-        if std::mem::take(&mut self.owed) {
-            let mut answer = [0; ANSWER];
-            receive(socket.as_fd(), &mut answer, progress)?;
+impl ShmClient {
+    fn discard_pending_response(&mut self, socket: &OwnedFd, progress: &TransferProgress) -> Result<(), TransferError> {
+        if std::mem::take(&mut self.response_pending) {
+            let mut response = [0; RESPONSE_BYTES];
+            receive(socket.as_fd(), &mut response, progress)?;
         }
         Ok(())
     }
 
-    /// Copies while the owner decides.
-    fn copy_meanwhile(
+    /// Copies while authorization is pending.
+    fn copy_speculatively(
         &mut self,
         socket: &OwnedFd,
         batch: &Batch,
         remote: &Region,
-        progress: &Progress,
+        progress: &TransferProgress,
     ) -> Result<(), TransferError> {
-        let asked = Begun::send(socket, batch, Checksums::None, progress)?;
+        let pending = OneSidedTransfer::send_begin(socket, batch, Checksums::None, progress)?;
         let copied = copy_pages(batch, remote, progress, || Ok(()));
-        self.settle(socket, progress)?;
-        // A no says more than what became of the bytes.
-        let begun = asked.answered()?;
+        self.discard_pending_response(socket, progress)?;
+        // A rejection takes precedence over a copy error.
+        let transfer = pending.wait_authorized()?;
         copied?;
-        if Instant::now() >= begun.lease {
-            return begun.end();
+        if Instant::now() >= transfer.lease_expiry {
+            return transfer.finish();
         }
-        self.untold = Some(begun.saying(Op::End));
+        self.deferred_end = Some(transfer.encode_control(Op::End));
         Ok(())
     }
 
-    /// Maps the peer's region, with the first grant that allows it.
-    fn map(&mut self, socket: &OwnedFd, batch: &Batch, progress: &Progress) -> Result<Region, TransferError> {
+    /// Maps the peer's region using the batch's grant, and caches the mapping.
+    fn map_region(&mut self, socket: &OwnedFd, batch: &Batch, progress: &TransferProgress) -> Result<Region, TransferError> {
         let key = (batch.remote, batch.direction);
         let writable = batch.direction == Direction::Push;
         let op = if writable { Op::MapWritable } else { Op::Map };
-        let ask = Request { pages: Vec::new(), checksums: Checksums::None, ..request(op, batch, progress.until()) };
-        send(socket.as_fd(), &ask.encode(), progress)?;
-        let (answer, fd) = sockets::receive_with_fd(socket.as_fd(), progress)?;
-        read_answer(&answer)?;
-        let region = Region::of_peer(fd.ok_or(TransferError::Refused(Refusal::Malformed))?, writable)?;
-        self.maps.insert(key, region.clone());
+        let message = Request { pages: Vec::new(), checksums: Checksums::None, ..build_request(op, batch, progress.deadline()) };
+        send(socket.as_fd(), &message.encode(), progress)?;
+        let (response, fd) = sockets::receive_with_fd(socket.as_fd(), progress)?;
+        decode_response(&response)?;
+        let region = Region::from_peer_fd(fd.ok_or(TransferError::Rejected(PeerRejection::Malformed))?, writable)?;
+        self.mappings.insert(key, region.clone());
         Ok(region)
     }
 }
 
-/// A batch whose pages the owner lets this side move by itself.
-pub(crate) struct Begun<'a> {
+/// Control protocol for a batch in which the client accesses the peer's memory directly.
+pub(crate) struct OneSidedTransfer<'a> {
     socket: &'a OwnedFd,
     batch: &'a Batch,
-    progress: &'a Progress,
-    /// When the lease ends, as far as is known.
-    lease: Instant,
+    progress: &'a TransferProgress,
+    /// Last known expiry. The owner may have renewed the lease since.
+    lease_expiry: Instant,
 }
 
-impl<'a> Begun<'a> {
-    /// Asks the owner's gate. `promised` is what the owner shall compare at the end.
-    pub(crate) fn ask(
+impl<'a> OneSidedTransfer<'a> {
+    /// Requests authorization and waits for it. The owner verifies `checksums` at the end.
+    pub(crate) fn begin(
         socket: &'a OwnedFd,
         batch: &'a Batch,
-        promised: Checksums,
-        progress: &'a Progress,
+        checksums: Checksums,
+        progress: &'a TransferProgress,
     ) -> Result<Self, TransferError> {
-        Self::send(socket, batch, promised, progress)?.answered()
+        Self::send_begin(socket, batch, checksums, progress)?.wait_authorized()
     }
 
-    /// Asks without waiting for the answer, which [`Begun::answered`] takes.
-    fn send(
+    /// Sends the request only. Follow with [`OneSidedTransfer::wait_authorized`].
+    fn send_begin(
         socket: &'a OwnedFd,
         batch: &'a Batch,
-        promised: Checksums,
-        progress: &'a Progress,
+        checksums: Checksums,
+        progress: &'a TransferProgress,
     ) -> Result<Self, TransferError> {
         let op = match batch.direction {
             Direction::Pull => Op::BeginPull,
             Direction::Push => Op::BeginPush,
         };
-        let ask = Request { checksums: promised, ..request(op, batch, progress.until()) };
-        send(socket.as_fd(), &ask.encode(), progress)?;
-        Ok(Self { socket, batch, progress, lease: Instant::now() })
+        let message = Request { checksums, ..build_request(op, batch, progress.deadline()) };
+        send(socket.as_fd(), &message.encode(), progress)?;
+        Ok(Self { socket, batch, progress, lease_expiry: Instant::now() })
     }
 
-    /// What the gate said.
-    fn answered(self) -> Result<Self, TransferError> {
-        let lease = after(answered(self.socket, self.progress)?);
-        Ok(Self { lease, ..self })
+    fn wait_authorized(self) -> Result<Self, TransferError> {
+        let lease_expiry = deadline_after_ms(read_response(self.socket, self.progress)?);
+        Ok(Self { lease_expiry, ..self })
     }
 
-    /// Whether the owner still lives and the lease still runs; asks only when the lease known of is over.
-    pub(crate) fn look(&mut self) -> Result<(), TransferError> {
-        if hung_up(self.socket.as_fd()) {
-            return Err(TransferError::PeerGone);
+    /// Checks the connection and the lease. Queries the owner only after the last known expiry.
+    pub(crate) fn check_lease(&mut self) -> Result<(), TransferError> {
+        if is_closed(self.socket.as_fd()) {
+            return Err(TransferError::PeerDisconnected);
         }
-        if Instant::now() >= self.lease {
-            self.lease = after(self.say(Op::Still)?);
+        if Instant::now() >= self.lease_expiry {
+            self.lease_expiry = deadline_after_ms(self.call(Op::CheckLease)?);
         }
         Ok(())
     }
 
-    /// Tells the owner that the pages are quiet, and asks whether the lease still ran and the promise was kept.
-    pub(crate) fn end(self) -> Result<(), TransferError> {
-        self.say(Op::End).map(drop)
+    /// Ends the transfer. The owner confirms that the lease was valid and the checksums match.
+    pub(crate) fn finish(self) -> Result<(), TransferError> {
+        self.call(Op::End).map(drop)
     }
 
-    fn say(&self, op: Op) -> Result<u32, TransferError> {
-        send(self.socket.as_fd(), &self.saying(op), self.progress)?;
-        answered(self.socket, self.progress)
+    fn call(&self, op: Op) -> Result<u32, TransferError> {
+        send(self.socket.as_fd(), &self.encode_control(op), self.progress)?;
+        read_response(self.socket, self.progress)
     }
 
-    fn saying(&self, op: Op) -> Vec<u8> {
-        let ask = request(op, self.batch, self.progress.until());
-        Request { pages: Vec::new(), checksums: Checksums::None, ..ask }.encode()
+    fn encode_control(&self, op: Op) -> Vec<u8> {
+        let message = build_request(op, self.batch, self.progress.deadline());
+        Request { pages: Vec::new(), checksums: Checksums::None, ..message }.encode()
     }
 }
 
-fn after(ms: u32) -> Instant {
+fn deadline_after_ms(ms: u32) -> Instant {
     Instant::now() + Duration::from_millis(u64::from(ms))
 }

@@ -1,6 +1,4 @@
-//! Sockets of the data plane: options, connecting with a deadline, passing descriptors, who is at the other end.
-//!
-//! Called by sessions and by the serving side.
+//! Socket helpers: TCP options, connecting with a deadline, fd passing and peer credentials.
 
 use std::io::IoSlice;
 use std::io::IoSliceMut;
@@ -29,129 +27,126 @@ use rustix::net::sockopt;
 
 use crate::descriptor::HostId;
 use crate::error::TransferError;
-use crate::protocol::ANSWER;
-use crate::poll::Bounds;
-use crate::poll::ready;
+use crate::protocol::RESPONSE_BYTES;
+use crate::poll::WaitContext;
+use crate::poll::wait_ready;
 use crate::poll::receive;
 
-/// What the kernel may hold of one connection's bytes; it grants what its own limit allows.
-const BUFFER: usize = 4 << 20;
-/// A peer whose kernel says nothing for this long is gone.
-const SILENT: Duration = Duration::from_secs(10);
+/// Requested send and receive buffer size. The kernel may cap it.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+/// A peer that acknowledges nothing for this long is considered dead.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Non-blocking, large buffers, no Nagle, keepalive.
-pub(crate) fn tune(fd: BorrowedFd<'_>) -> Result<(), TransferError> {
+/// Enables non-blocking mode, large buffers, `TCP_NODELAY` and keepalive.
+pub(crate) fn configure_tcp(fd: BorrowedFd<'_>) -> Result<(), TransferError> {
     ioctl_fionbio(fd, true)?;
     sockopt::set_tcp_nodelay(fd, true)?;
-    sockopt::set_socket_send_buffer_size(fd, BUFFER)?;
-    sockopt::set_socket_recv_buffer_size(fd, BUFFER)?;
+    sockopt::set_socket_send_buffer_size(fd, SOCKET_BUFFER_BYTES)?;
+    sockopt::set_socket_recv_buffer_size(fd, SOCKET_BUFFER_BYTES)?;
     sockopt::set_socket_keepalive(fd, true)?;
-    sockopt::set_tcp_keepidle(fd, SILENT / 2)?;
+    sockopt::set_tcp_keepidle(fd, DEAD_PEER_TIMEOUT / 2)?;
     sockopt::set_tcp_keepintvl(fd, Duration::from_secs(1))?;
     sockopt::set_tcp_keepcnt(fd, 5)?;
-    sockopt::set_tcp_user_timeout(fd, SILENT.as_millis() as u32)?;
+    sockopt::set_tcp_user_timeout(fd, DEAD_PEER_TIMEOUT.as_millis() as u32)?;
     Ok(())
 }
 
-/// A tuned TCP connection.
-pub(crate) fn dial(to: SocketAddr, bounds: &impl Bounds) -> Result<OwnedFd, TransferError> {
-    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+pub(crate) fn connect_tcp(address: SocketAddr, wait: &impl WaitContext) -> Result<OwnedFd, TransferError> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = net::socket_with(family, SocketType::STREAM, flags, None)?;
-    tune(fd.as_fd())?;
-    connected(net::connect(&fd, &to), fd, bounds)
+    configure_tcp(fd.as_fd())?;
+    finish_connect(net::connect(&fd, &address), fd, wait)
 }
 
-/// A connection to a host on this machine.
-pub(crate) fn dial_local(name: &str, bounds: &impl Bounds) -> Result<OwnedFd, TransferError> {
+pub(crate) fn connect_unix(name: &str, wait: &impl WaitContext) -> Result<OwnedFd, TransferError> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     let address = net::SocketAddrUnix::new_abstract_name(name.as_bytes())?;
-    connected(net::connect(&fd, &address), fd, bounds)
+    finish_connect(net::connect(&fd, &address), fd, wait)
 }
 
-fn connected(begun: rustix::io::Result<()>, fd: OwnedFd, bounds: &impl Bounds) -> Result<OwnedFd, TransferError> {
+fn finish_connect(result: rustix::io::Result<()>, fd: OwnedFd, wait: &impl WaitContext) -> Result<OwnedFd, TransferError> {
     let unreachable = |error: Errno| TransferError::Unreachable(error.to_string());
-    match begun {
+    match result {
         Ok(()) => return Ok(fd),
         Err(Errno::INPROGRESS | Errno::AGAIN) => {}
         Err(error) => return Err(unreachable(error)),
     }
-    ready(fd.as_fd(), PollFlags::OUT, bounds)?;
+    wait_ready(fd.as_fd(), PollFlags::OUT, wait)?;
     match sockopt::socket_error(&fd) {
         Ok(Ok(())) => Ok(fd),
         Ok(Err(error)) | Err(error) => Err(unreachable(error)),
     }
 }
 
-/// The name of a host's local socket. It lives in the kernel alone: nothing is left behind by a killed process.
-pub(crate) fn local_name(host: HostId) -> String {
+/// Returns the host's abstract socket name, which leaves no file behind after a crash.
+pub(crate) fn unix_socket_name(host: HostId) -> String {
     format!("starling-kv-{:032x}", host.0)
 }
 
-/// Listens on it.
-pub(crate) fn listen_local(name: &str) -> Result<UnixListener, TransferError> {
+pub(crate) fn listen_unix(name: &str) -> Result<UnixListener, TransferError> {
     let listener = UnixListener::bind_addr(&LocalAddr::from_abstract_name(name.as_bytes())?)?;
     listener.set_nonblocking(true)?;
     Ok(listener)
 }
 
-/// Whether the process at the other end of a local socket runs as this user, or as root.
-pub(crate) fn same_user(fd: BorrowedFd<'_>) -> bool {
-    let ours = rustix::process::geteuid();
-    sockopt::socket_peercred(fd).is_ok_and(|peer| peer.uid == ours || peer.uid.is_root())
+/// Whether the Unix socket's peer runs as this user or as root.
+pub(crate) fn is_same_user_or_root(fd: BorrowedFd<'_>) -> bool {
+    let own_uid = rustix::process::geteuid();
+    sockopt::socket_peercred(fd).is_ok_and(|peer| peer.uid == own_uid || peer.uid.is_root())
 }
 
-/// Sends an answer with a descriptor.
+/// Sends a response with an attached file descriptor.
 pub(crate) fn send_with_fd(
     fd: BorrowedFd<'_>,
-    bytes: &[u8; ANSWER],
-    passed: BorrowedFd<'_>,
-    bounds: &impl Bounds,
+    bytes: &[u8; RESPONSE_BYTES],
+    passed_fd: BorrowedFd<'_>,
+    wait: &impl WaitContext,
 ) -> Result<(), TransferError> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let fds = [passed];
+    let fds = [passed_fd];
     loop {
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(net::SendAncillaryMessage::ScmRights(&fds));
         match net::sendmsg(fd, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL) {
-            // An answer is smaller than any socket buffer: it goes whole or not at all.
-            Ok(ANSWER) => return Ok(()),
-            Ok(_) => return Err(TransferError::PeerGone),
-            Err(Errno::AGAIN) => ready(fd, PollFlags::OUT, bounds)?,
+            // A response is smaller than any socket buffer, so there are no partial writes.
+            Ok(RESPONSE_BYTES) => return Ok(()),
+            Ok(_) => return Err(TransferError::PeerDisconnected),
+            Err(Errno::AGAIN) => wait_ready(fd, PollFlags::OUT, wait)?,
             Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Receives an answer and the descriptor that came with it, if any.
+/// Receives a response and its attached file descriptor, if any.
 pub(crate) fn receive_with_fd(
     fd: BorrowedFd<'_>,
-    bounds: &impl Bounds,
-) -> Result<([u8; ANSWER], Option<OwnedFd>), TransferError> {
+    wait: &impl WaitContext,
+) -> Result<([u8; RESPONSE_BYTES], Option<OwnedFd>), TransferError> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut bytes = [0; ANSWER];
+    let mut bytes = [0; RESPONSE_BYTES];
     loop {
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        let got = net::recvmsg(fd, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC);
-        let got = match got {
+        let received = net::recvmsg(fd, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC);
+        let received = match received {
             Ok(message) => message.bytes,
             Err(Errno::AGAIN) => {
-                ready(fd, PollFlags::IN, bounds)?;
+                wait_ready(fd, PollFlags::IN, wait)?;
                 continue;
             }
             Err(Errno::INTR) => continue,
             Err(error) => return Err(error.into()),
         };
-        if got == 0 {
-            return Err(TransferError::PeerGone);
+        if received == 0 {
+            return Err(TransferError::PeerDisconnected);
         }
-        let passed = control.drain().find_map(|message| match message {
+        let passed_fd = control.drain().find_map(|message| match message {
             net::RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
         });
-        receive(fd, &mut bytes[got..], bounds)?;
-        return Ok((bytes, passed));
+        receive(fd, &mut bytes[received..], wait)?;
+        return Ok((bytes, passed_fd));
     }
 }

@@ -1,9 +1,8 @@
-//! The transport over TCP, which always works.
+//! TCP transport, the universal fallback.
 //!
-//! Called by the fabric; calls the stream. The connection is opened by the door token's holder and every request carries
-//! its grant's token. **Its bytes are not encrypted**: only tokens that came over the authenticated link open anything,
-//! but who can read the network can read KV and tokens. Use it on a network that is trusted as far.
-//! Never: keeps a connection on which something went wrong; the next batch opens a fresh one.
+//! Every request carries a grant token. **Traffic is not encrypted**: an eavesdropper can read KV
+//! data and grant tokens, so use a trusted network. After any error the connection is dropped and
+//! the next batch reconnects.
 
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
@@ -14,38 +13,38 @@ use crate::Transport;
 use crate::batch::Batch;
 use crate::batch::Direction;
 use crate::batch::RegionId;
-use crate::descriptor::Descriptor;
-use crate::descriptor::Offer;
+use crate::descriptor::RegionDescriptor;
+use crate::descriptor::TransportOffer;
 use crate::descriptor::TransportKind;
-use crate::error::Refusal;
+use crate::error::PeerRejection;
 use crate::error::TransferError;
-use crate::protocol::ANSWER;
+use crate::protocol::RESPONSE_BYTES;
 use crate::protocol::Op;
 use crate::protocol::Request;
-use crate::protocol::read_answer;
+use crate::protocol::decode_response;
 use crate::region::Region;
 use crate::session::Session;
-use crate::session::Wire;
+use crate::session::TransportClient;
 use crate::sockets;
-use crate::page_io::Intake;
+use crate::page_io::PageReceiver;
 use crate::page_io::PageList;
-use crate::page_io::cut;
+use crate::page_io::split_segments;
 use crate::page_io::send_segment;
-use crate::transfer::Progress;
-use crate::poll::Bounds;
-use crate::poll::hung_up;
-use crate::poll::readable;
+use crate::transfer::TransferProgress;
+use crate::poll::WaitContext;
+use crate::poll::is_closed;
+use crate::poll::is_readable;
 use crate::poll::receive;
 use crate::poll::send;
 
-/// Reaches hosts that listen.
+/// Transport that streams pages over TCP.
 #[derive(Debug)]
-pub struct Tcp {
-    /// Where this host's own listener is to be dialled.
+pub struct TcpTransport {
+    /// Address at which peers reach this host's listener.
     pub(crate) advertised: Option<SocketAddr>,
 }
 
-impl Transport for Tcp {
+impl Transport for TcpTransport {
     fn kind(&self) -> TransportKind {
         TransportKind::Tcp
     }
@@ -54,95 +53,93 @@ impl Transport for Tcp {
         Ok(())
     }
 
-    fn offer(&self, _: RegionId) -> Option<Offer> {
+    fn offer(&self, _: RegionId) -> Option<TransportOffer> {
         let address = self.advertised?.to_string();
-        Some(Offer { kind: TransportKind::Tcp, address })
+        Some(TransportOffer { kind: TransportKind::Tcp, address })
     }
 
-    fn connect(&self, peer: &Descriptor) -> Result<Session, TransferError> {
-        let address = peer.socket(TransportKind::Tcp);
-        let address = address.ok_or_else(|| TransferError::Unreachable("the peer offers no TCP".to_owned()))?;
-        Session::start(TransportKind::Tcp, peer.host, TcpWire { address, socket: None })
+    fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
+        let address = peer.socket_addr(TransportKind::Tcp);
+        let address = address.ok_or_else(|| TransferError::Unreachable("peer does not offer TCP".to_owned()))?;
+        Session::start(TransportKind::Tcp, peer.host, TcpClient { address, socket: None })
     }
 }
 
-struct TcpWire {
+struct TcpClient {
     address: SocketAddr,
     socket: Option<OwnedFd>,
 }
 
-impl Wire for TcpWire {
-    fn run(&mut self, batch: &Batch, progress: &Progress) -> Result<(), TransferError> {
-        let socket = match self.socket.take().filter(|socket| !hung_up(socket.as_fd())) {
+impl TransportClient for TcpClient {
+    fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
+        let socket = match self.socket.take().filter(|socket| !is_closed(socket.as_fd())) {
             Some(socket) => socket,
-            None => sockets::dial(self.address, progress)?,
+            None => sockets::connect_tcp(self.address, progress)?,
         };
-        exchange(&socket, batch, progress)?;
+        transfer_batch(&socket, batch, progress)?;
         self.socket = Some(socket);
         Ok(())
     }
 }
 
-/// The request for a batch.
-pub(crate) fn request(op: Op, batch: &Batch, until: Option<Instant>) -> Request {
-    let left = until.map_or(batch.deadline, |until| until.saturating_duration_since(Instant::now()));
+pub(crate) fn build_request(op: Op, batch: &Batch, deadline: Option<Instant>) -> Request {
+    let remaining = deadline.map_or(batch.timeout, |deadline| deadline.saturating_duration_since(Instant::now()));
     Request {
         op,
         region: batch.remote,
         token: batch.grant,
-        limit_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+        timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
         pages: batch.pages.iter().map(|page| (page.remote, page.len)).collect(),
         checksums: batch.checksums.clone(),
     }
 }
 
-/// Receives an answer and reads it.
-pub(crate) fn answered(socket: &OwnedFd, bounds: &impl Bounds) -> Result<u32, TransferError> {
-    let mut answer = [0; ANSWER];
-    receive(socket.as_fd(), &mut answer, bounds)?;
-    read_answer(&answer)
+pub(crate) fn read_response(socket: &OwnedFd, wait: &impl WaitContext) -> Result<u32, TransferError> {
+    let mut response = [0; RESPONSE_BYTES];
+    receive(socket.as_fd(), &mut response, wait)?;
+    decode_response(&response)
 }
 
-fn exchange(socket: &OwnedFd, batch: &Batch, progress: &Progress) -> Result<(), TransferError> {
+fn transfer_batch(socket: &OwnedFd, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
     let local: Vec<(u64, u32)> = batch.pages.iter().map(|page| (page.local, page.len)).collect();
     let op = match batch.direction {
         Direction::Pull => Op::Pull,
         Direction::Push => Op::Push,
     };
-    let mut request = request(op, batch, progress.until());
+    let mut request = build_request(op, batch, progress.deadline());
     if batch.direction == Direction::Pull {
-        // Compared on this side.
+        // Pulls are verified locally.
         request.checksums = super::batch::Checksums::None;
     }
     send(socket.as_fd(), &request.encode(), progress)?;
-    answered(socket, progress)?;
+    read_response(socket, progress)?;
     match batch.direction {
         Direction::Pull => pull(socket, batch, &local, progress),
         Direction::Push => push(socket, batch, &local, progress),
     }
 }
 
-fn pull(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &Progress) -> Result<(), TransferError> {
-    let mut guard = batch.local.lock_destination(local, || progress.halted())?;
-    let mut intake = Intake::new(&mut guard, local, &batch.checksums);
-    for segment in cut(local) {
-        if answered(socket, progress)? != segment.bytes {
-            return Err(Refusal::Malformed.into());
+fn pull(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &TransferProgress) -> Result<(), TransferError> {
+    let mut guard = batch.local.lock_destination(local, || progress.check_active())?;
+    let mut receiver = PageReceiver::new(&mut guard, local, &batch.checksums);
+    for segment in split_segments(local) {
+        if read_response(socket, progress)? != segment.bytes {
+            return Err(PeerRejection::Malformed.into());
         }
-        progress.advance(intake.take(socket.as_fd(), &segment, progress)?);
+        progress.advance(receiver.receive_segment(socket.as_fd(), &segment, progress)?);
     }
-    answered(socket, progress).map(drop)
+    read_response(socket, progress).map(drop)
 }
 
-fn push(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &Progress) -> Result<(), TransferError> {
-    for segment in cut(local) {
+fn push(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &TransferProgress) -> Result<(), TransferError> {
+    for segment in split_segments(local) {
         send_segment(socket.as_fd(), &[], &batch.local, local, &segment, progress)?;
-        if readable(socket.as_fd()) {
-            // An answer before the end is a no.
+        if is_readable(socket.as_fd()) {
+            // An early response reports an error.
             break;
         }
     }
-    answered(socket, progress)?;
+    read_response(socket, progress)?;
     progress.advance(batch.pages.len());
     Ok(())
 }

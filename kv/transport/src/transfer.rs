@@ -1,7 +1,7 @@
-//! One transfer, as its owner sees it: awaited, watched, cancelled.
+//! Handle for awaiting, monitoring and canceling a transfer.
 //!
-//! Called by the transfer agent; written by the session's thread. It needs no particular runtime: wakers for `await`, a
-//! condition variable for threads. Never: resolves while anything may still touch the batch's pages.
+//! Supports async and blocking waits on any runtime. A transfer resolves only after all access to
+//! its pages has stopped.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -20,103 +20,102 @@ use std::time::Duration;
 use std::time::Instant;
 
 use crate::error::TransferError;
-use crate::poll::Kick;
-use crate::poll::watch;
+use crate::poll::WakeEvent;
+use crate::poll::spin_until;
 
-/// A transfer that succeeded.
+/// Statistics of a successful transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
-    /// Bytes moved.
+pub struct TransferStats {
+    /// Bytes transferred.
     pub bytes: u64,
-    /// From the start of the work, without the time in the session's queue.
-    pub took: Duration,
+    /// Transfer time, excluding queueing.
+    pub elapsed: Duration,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    outcome: Option<Result<Done, TransferError>>,
-    /// Who waits for how many pages.
-    watchers: Vec<(usize, Waker)>,
+struct CompletionState {
+    outcome: Option<Result<TransferStats, TransferError>>,
+    /// Wakers and the page count each is waiting for.
+    waiters: Vec<(usize, Waker)>,
 }
 
-/// What both sides of a transfer share.
+/// State shared by a [`Transfer`] and its session thread.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct TransferProgress {
     pages: AtomicUsize,
     cancelled: AtomicBool,
-    kick: Arc<Kick>,
-    until: Instant,
-    state: Mutex<State>,
-    /// There is an outcome.
-    over: AtomicBool,
-    ended: Condvar,
+    wake_event: Arc<WakeEvent>,
+    deadline: Instant,
+    state: Mutex<CompletionState>,
+    /// Set once the outcome is available, so that waiters can spin without locking.
+    finished: AtomicBool,
+    condvar: Condvar,
 }
 
-impl Progress {
-    /// A transfer that must end at `until`; `kick` wakes the thread that works on it.
-    pub(crate) fn new(kick: Arc<Kick>, until: Instant) -> Arc<Self> {
+impl TransferProgress {
+    /// `wake_event` interrupts the session thread on cancellation.
+    pub(crate) fn new(wake_event: Arc<WakeEvent>, deadline: Instant) -> Arc<Self> {
         let (pages, cancelled) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let (state, over, ended) = (Mutex::default(), AtomicBool::new(false), Condvar::new());
-        Arc::new(Self { pages, cancelled, kick, until, state, over, ended })
+        let (state, finished, condvar) = (Mutex::default(), AtomicBool::new(false), Condvar::new());
+        Arc::new(Self { pages, cancelled, wake_event, deadline, state, finished, condvar })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CompletionState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stops it: the cause, once there is one.
-    pub(crate) fn halted(&self) -> Result<(), TransferError> {
+    /// Fails if the transfer was canceled or has timed out.
+    pub(crate) fn check_active(&self) -> Result<(), TransferError> {
         if self.cancelled.load(Ordering::Acquire) {
             return Err(TransferError::Cancelled);
         }
-        if Instant::now() >= self.until { Err(TransferError::Timeout) } else { Ok(()) }
+        if Instant::now() >= self.deadline { Err(TransferError::Timeout) } else { Ok(()) }
     }
 
-    /// The first `pages` pages of the batch have arrived and are good.
+    /// Marks the first `pages` pages as transferred and verified.
     pub(crate) fn advance(&self, pages: usize) {
         self.pages.store(pages, Ordering::Release);
         let mut state = self.state();
-        let mut at = 0;
-        while at < state.watchers.len() {
-            if state.watchers[at].0 <= pages { state.watchers.swap_remove(at).1.wake() } else { at += 1 }
+        let mut index = 0;
+        while index < state.waiters.len() {
+            if state.waiters[index].0 <= pages { state.waiters.swap_remove(index).1.wake() } else { index += 1 }
         }
     }
 
-    /// It is over.
-    pub(crate) fn end(&self, outcome: Result<Done, TransferError>) {
+    /// Publishes the outcome. Later calls are ignored.
+    pub(crate) fn finish(&self, outcome: Result<TransferStats, TransferError>) {
         let mut state = self.state();
         if state.outcome.is_some() {
             return;
         }
         state.outcome = Some(outcome);
-        let watchers = std::mem::take(&mut state.watchers);
+        let waiters = std::mem::take(&mut state.waiters);
         drop(state);
-        self.over.store(true, Ordering::Release);
-        self.ended.notify_all();
-        watchers.into_iter().for_each(|(_, waker)| waker.wake());
+        self.finished.store(true, Ordering::Release);
+        self.condvar.notify_all();
+        waiters.into_iter().for_each(|(_, waker)| waker.wake());
     }
 
-    /// Stops it from its owner's side.
-    pub(crate) fn give_up(&self) {
+    pub(crate) fn cancel(&self) {
         self.cancelled.store(true, Ordering::Release);
-        self.kick.now();
+        self.wake_event.notify();
     }
 }
 
-/// A transfer that was posted. Dropping it cancels it; the batch's hold outlives that until its pages are quiet.
+/// A submitted transfer. Dropping it cancels the transfer; the batch's guard is held until page
+/// access stops.
 #[derive(Debug)]
 #[must_use = "a dropped transfer is cancelled"]
 pub struct Transfer {
-    progress: Arc<Progress>,
+    progress: Arc<TransferProgress>,
 }
 
 impl Transfer {
-    pub(crate) fn of(progress: Arc<Progress>) -> Self {
+    pub(crate) fn new(progress: Arc<TransferProgress>) -> Self {
         Self { progress }
     }
 
-    /// Pages of the batch, from its first on, whose bytes have arrived and were compared with their checksums (pull), or
-    /// were written (push).
+    /// Number of leading pages that have been received and verified (pull) or written (push).
     #[must_use]
     pub fn pages_done(&self) -> usize {
         self.progress.pages.load(Ordering::Acquire)
@@ -124,49 +123,49 @@ impl Transfer {
 
     /// Waits until the first `pages` pages are done or the transfer has ended.
     /// Returns the pages done. Destination pages stay locked until the transfer ends.
-    pub async fn reached(&self, pages: usize) -> usize {
-        Reached { progress: &self.progress, pages }.await
+    pub async fn wait_for_pages(&self, pages: usize) -> usize {
+        WaitForPages { progress: &self.progress, pages }.await
     }
 
-    /// Asks it to stop. It then resolves to `Cancelled`, unless it was done already.
+    /// Requests cancellation. The transfer resolves to `Cancelled` unless it has already finished.
     pub fn cancel(&self) {
-        self.progress.give_up();
+        self.progress.cancel();
     }
 
-    /// Its outcome, if it has ended.
+    /// Returns the result if the transfer has finished.
     #[must_use]
-    pub fn outcome(&self) -> Option<Result<Done, TransferError>> {
+    pub fn outcome(&self) -> Option<Result<TransferStats, TransferError>> {
         self.progress.state().outcome.clone()
     }
 
-    /// Blocks this thread until it has ended. A batch's own deadline bounds the wait.
-    pub fn wait(self) -> Result<Done, TransferError> {
-        // A small one is over before a thread would have gone to sleep.
-        watch(|| self.progress.over.load(Ordering::Acquire).then_some(()));
+    /// Blocks until the transfer finishes or times out.
+    pub fn wait(self) -> Result<TransferStats, TransferError> {
+        // Spin first: a small transfer finishes faster than a thread can sleep and wake.
+        spin_until(|| self.progress.finished.load(Ordering::Acquire).then_some(()));
         let mut state = self.progress.state();
         loop {
             if let Some(outcome) = state.outcome.clone() {
                 return outcome;
             }
-            state = self.progress.ended.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.progress.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    fn poll_pages(progress: &Progress, pages: usize, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_pages(progress: &TransferProgress, pages: usize, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = progress.state();
         if state.outcome.is_some() || progress.pages.load(Ordering::Acquire) >= pages {
             return Poll::Ready(());
         }
-        match state.watchers.iter_mut().find(|(wanted, waker)| *wanted == pages && waker.will_wake(cx.waker())) {
+        match state.waiters.iter_mut().find(|(target, waker)| *target == pages && waker.will_wake(cx.waker())) {
             Some(_) => {}
-            None => state.watchers.push((pages, cx.waker().clone())),
+            None => state.waiters.push((pages, cx.waker().clone())),
         }
         Poll::Pending
     }
 }
 
 impl Future for Transfer {
-    type Output = Result<Done, TransferError>;
+    type Output = Result<TransferStats, TransferError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match Self::poll_pages(&self.progress, usize::MAX, cx) {
@@ -179,17 +178,17 @@ impl Future for Transfer {
 impl Drop for Transfer {
     fn drop(&mut self) {
         if self.progress.state().outcome.is_none() {
-            self.progress.give_up();
+            self.progress.cancel();
         }
     }
 }
 
-struct Reached<'a> {
-    progress: &'a Arc<Progress>,
+struct WaitForPages<'a> {
+    progress: &'a Arc<TransferProgress>,
     pages: usize,
 }
 
-impl Future for Reached<'_> {
+impl Future for WaitForPages<'_> {
     type Output = usize;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<usize> {
@@ -197,21 +196,21 @@ impl Future for Reached<'_> {
     }
 }
 
-impl crate::poll::Bounds for Progress {
-    fn kick(&self) -> &Kick {
-        &self.kick
+impl crate::poll::WaitContext for TransferProgress {
+    fn wake_event(&self) -> &WakeEvent {
+        &self.wake_event
     }
 
-    fn until(&self) -> Option<Instant> {
-        Some(self.until)
+    fn deadline(&self) -> Option<Instant> {
+        Some(self.deadline)
     }
 
-    fn halted(&self) -> Result<(), TransferError> {
-        Self::halted(self)
+    fn check_active(&self) -> Result<(), TransferError> {
+        Self::check_active(self)
     }
 
-    /// The other side works on what it was asked.
-    fn soon(&self) -> bool {
+    /// The peer is already handling the request.
+    fn should_spin(&self) -> bool {
         true
     }
 }

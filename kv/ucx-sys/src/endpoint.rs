@@ -1,7 +1,7 @@
-//! A connection to a peer's worker: its keys and its operations.
+//! UCP endpoints, remote keys and non-blocking requests.
 //!
-//! Called by the thread of its worker. An operation that fails leaves the endpoint to be dropped: a UCX endpoint in error
-//! may accept more and never end it.
+//! Drop an endpoint after any failed operation: it may accept further requests and never complete
+//! them.
 
 use std::cell::Cell;
 use std::cell::RefCell;
@@ -13,15 +13,15 @@ use std::time::Duration;
 use std::time::Instant;
 
 use crate::bindings::*;
-use crate::context::Memory;
-use crate::library::Fault;
+use crate::context::MemoryRegistration;
+use crate::library::UcxError;
 use crate::worker::Inner as Worker;
-use crate::worker::MESSAGE;
+use crate::worker::ACTIVE_MESSAGE_ID;
 
-/// How long a forced close may take. It ends at once unless the library is broken.
-const CLOSING: Duration = Duration::from_millis(200);
+/// A forced close completes immediately unless the library misbehaves.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// See the module.
+/// A connection to a remote worker, force-closed once it and its keys and requests are dropped.
 #[derive(Debug)]
 pub struct Endpoint {
     inner: Rc<Inner>,
@@ -31,91 +31,96 @@ pub struct Endpoint {
 struct Inner {
     worker: Rc<Worker>,
     raw: ucp_ep_h,
-    /// The status with which UCX reported its end; in a box, because UCX knows its address.
-    failed: Box<Cell<ucs_status_t>>,
-    /// Its keys. Operations that wait inside UCX still read them, so they stay until it is closed.
+    /// Set by the error callback. Boxed because UCX holds a pointer to it.
+    error_status: Box<Cell<ucs_status_t>>,
+    /// Kept until the endpoint closes, because pending operations still read them.
     keys: RefCell<Vec<ucp_rkey_h>>,
 }
 
-/// Called by UCX in `ucp_worker_progress`, so on the worker's thread.
-unsafe extern "C" fn on_failure(failed: *mut c_void, _: ucp_ep_h, status: ucs_status_t) {
-    // SAFETY: the address of `Inner::failed`, which lives until the endpoint is closed.
-    unsafe { &*failed.cast::<Cell<ucs_status_t>>() }.set(status);
+/// Error callback. Runs on the worker's thread, inside `ucp_worker_progress`.
+unsafe extern "C" fn on_failure(error_status: *mut c_void, _: ucp_ep_h, status: ucs_status_t) {
+    // SAFETY: the argument points to `Inner::error_status`, which lives until the endpoint is
+    // closed.
+    unsafe { &*error_status.cast::<Cell<ucs_status_t>>() }.set(status);
 }
 
-fn parameters() -> ucp_request_param_t {
-    // SAFETY: for this structure zeroes are values; the mask says which count.
+fn default_params() -> ucp_request_param_t {
+    // SAFETY: all-zero is a valid value for this C struct.
     unsafe { zeroed() }
 }
 
 impl Endpoint {
     /// # Safety
     /// As for [`crate::Worker::connect`].
-    pub(crate) unsafe fn new(worker: &Rc<Worker>, address: &[u8]) -> Result<Self, Fault> {
-        let failed = Box::new(Cell::new(UCS_OK));
-        // SAFETY: for this structure zeroes are values; the mask says which count.
+    pub(crate) unsafe fn new(worker: &Rc<Worker>, address: &[u8]) -> Result<Self, UcxError> {
+        let error_status = Box::new(Cell::new(UCS_OK));
+        // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_ep_params_t = unsafe { zeroed() };
         params.field_mask =
             UCP_EP_PARAM_FIELD_REMOTE_ADDRESS | UCP_EP_PARAM_FIELD_ERR_HANDLING_MODE | UCP_EP_PARAM_FIELD_ERR_HANDLER;
         params.address = address.as_ptr().cast();
         params.err_mode = UCP_ERR_HANDLING_MODE_PEER;
-        params.err_handler = ucp_err_handler_t { cb: Some(on_failure), arg: (&raw const *failed).cast_mut().cast() };
+        params.err_handler = ucp_err_handler_t { cb: Some(on_failure), arg: (&raw const *error_status).cast_mut().cast() };
         let mut raw = ptr::null_mut();
-        // SAFETY: a living worker on its own thread, living parameters, and a place for the result.
+        // SAFETY: the worker is used on its own thread, and all pointers are valid.
         let status = unsafe { (worker.library().api.ucp_ep_create)(worker.raw, &raw const params, &raw mut raw) };
         worker.library().check("ucp_ep_create", status)?;
-        Ok(Self { inner: Rc::new(Inner { worker: Rc::clone(worker), raw, failed, keys: RefCell::default() }) })
+        Ok(Self { inner: Rc::new(Inner { worker: Rc::clone(worker), raw, error_status, keys: RefCell::default() }) })
     }
 
-    /// `Err` when UCX reported that the peer is gone. Seen only while the worker makes progress.
-    pub fn alive(&self) -> Result<(), Fault> {
-        self.inner.worker.library().check("endpoint", self.inner.failed.get())
+    /// Fails if UCX has reported a peer failure. Failures are detected only during worker progress.
+    pub fn check_connected(&self) -> Result<(), UcxError> {
+        self.inner.worker.library().check("endpoint", self.inner.error_status.get())
     }
 
-    /// The right to reach a peer's memory, from the bytes of its [`Memory::key`]. It is kept until the endpoint is closed.
+    /// Unpacks a peer's remote key, which stays valid until the endpoint closes.
     ///
     /// # Safety
-    /// `packed` is what [`Memory::key`] returned in the process of the peer: UCX reads it without checks.
-    pub unsafe fn key(&self, packed: &[u8]) -> Result<RemoteKey, Fault> {
+    /// `packed` must come from the peer's [`MemoryRegistration::pack_rkey`]. UCX does not validate
+    /// it.
+    pub unsafe fn unpack_rkey(&self, packed: &[u8]) -> Result<RemoteKey, UcxError> {
         let (library, mut raw) = (self.inner.worker.library(), ptr::null_mut());
-        // SAFETY: a living endpoint; the caller promises the bytes; a place for the result.
+        // SAFETY: the endpoint and out-pointer are valid, and the caller guarantees a valid key.
         let status = unsafe { (library.api.ucp_ep_rkey_unpack)(self.inner.raw, packed.as_ptr().cast(), &raw mut raw) };
         library.check("ucp_ep_rkey_unpack", status)?;
         self.inner.keys.borrow_mut().push(raw);
         Ok(RemoteKey { endpoint: Rc::clone(&self.inner), raw })
     }
 
-    /// Makes all puts so far visible at the peer. A put that is complete says nothing of that.
-    pub fn flush(&self) -> Result<Request, Fault> {
-        let params = parameters();
-        // SAFETY: a living endpoint and parameters.
-        let pointer = unsafe { (self.inner.worker.library().api.ucp_ep_flush_nbx)(self.inner.raw, &raw const params) };
-        self.inner.request("flush", pointer)
+    /// Makes all earlier puts visible to the peer. Local completion of a put does not guarantee
+    /// this.
+    pub fn flush(&self) -> Result<Request, UcxError> {
+        let params = default_params();
+        // SAFETY: the endpoint and parameters are valid.
+        let status_ptr = unsafe { (self.inner.worker.library().api.ucp_ep_flush_nbx)(self.inner.raw, &raw const params) };
+        self.inner.wrap_request("flush", status_ptr)
     }
 
-    /// Sends a message of `len` bytes from `from` on to the peer's [`crate::Worker::on_message`]. UCX reads the header until
-    /// the message is over, whatever became of its request: so it is one that is there for ever.
+    /// Sends an active message to the peer's [`crate::Worker::on_message`] handler. The header is
+    /// `'static` because UCX may read it after the request is dropped.
     ///
     /// # Safety
-    /// `from` has `len` readable bytes until the request is over or the worker is gone.
-    pub unsafe fn send(&self, header: &'static [u8], from: *const u8, len: usize) -> Result<Request, Fault> {
-        let mut params = parameters();
+    /// `src` must be readable for `len` bytes until the request completes or the worker is
+    /// destroyed.
+    pub unsafe fn send(&self, header: &'static [u8], src: *const u8, len: usize) -> Result<Request, UcxError> {
+        let mut params = default_params();
         params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS;
-        // The other protocol reads the bytes later, and its requests never end when the peer dies.
+        // The rendezvous protocol defers the read, and its requests hang if the peer dies.
         params.flags = UCP_AM_SEND_FLAG_EAGER;
         let api = &self.inner.worker.library().api;
-        let (start, bytes) = (header.as_ptr().cast(), header.len());
-        // SAFETY: a living endpoint, a header that stays, living parameters; the caller promises the bytes.
-        let pointer = unsafe {
-            (api.ucp_am_send_nbx)(self.inner.raw, MESSAGE, start, bytes, from.cast(), len, &raw const params)
+        let (header_ptr, header_len) = (header.as_ptr().cast(), header.len());
+        // SAFETY: the endpoint and parameters are valid, the header is static, and the caller
+        // guarantees the buffer.
+        let status_ptr = unsafe {
+            (api.ucp_am_send_nbx)(self.inner.raw, ACTIVE_MESSAGE_ID, header_ptr, header_len, src.cast(), len, &raw const params)
         };
-        self.inner.request("send", pointer)
+        self.inner.wrap_request("send", status_ptr)
     }
 }
 
 impl Inner {
-    fn request(self: &Rc<Self>, call: &'static str, pointer: ucs_status_ptr_t) -> Result<Request, Fault> {
-        let pending = self.worker.library().begun(call, pointer)?;
+    fn wrap_request(self: &Rc<Self>, call: &'static str, status_ptr: ucs_status_ptr_t) -> Result<Request, UcxError> {
+        let pending = self.worker.library().decode_status_ptr(call, status_ptr)?;
         Ok(Request { endpoint: Rc::clone(self), call, pending: Cell::new(pending) })
     }
 }
@@ -123,19 +128,19 @@ impl Inner {
 impl Inner {
     fn close(&self) {
         let library = self.worker.library();
-        let mut params = parameters();
+        let mut params = default_params();
         params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS;
         params.flags = UCP_EP_CLOSE_FLAG_FORCE;
-        // SAFETY: a living endpoint, closed once.
-        let pointer = unsafe { (library.api.ucp_ep_close_nbx)(self.raw, &raw const params) };
-        // An endpoint that UCX has given up already cannot be closed, and need not be.
-        let Ok(Some(request)) = library.begun("close", pointer) else { return };
-        let until = Instant::now() + CLOSING;
-        // SAFETY: the request just made, freed once, below.
-        while unsafe { library.over("close", request) } == Ok(false) && Instant::now() < until {
+        // SAFETY: the endpoint is valid and is closed once.
+        let status_ptr = unsafe { (library.api.ucp_ep_close_nbx)(self.raw, &raw const params) };
+        // Closing fails harmlessly if UCX has already torn down the endpoint.
+        let Ok(Some(request)) = library.decode_status_ptr("close", status_ptr) else { return };
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        // SAFETY: the request was just created and is freed once, below.
+        while unsafe { library.is_complete("close", request) } == Ok(false) && Instant::now() < deadline {
             self.worker.progress();
         }
-        // SAFETY: as above. One that is not over yet is freed by UCX at its end.
+        // SAFETY: as above. UCX defers freeing an incomplete request.
         unsafe { (library.api.ucp_request_free)(request) };
     }
 }
@@ -144,13 +149,14 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.close();
         for key in self.keys.borrow_mut().drain(..) {
-            // SAFETY: unpacked by this endpoint, destroyed once; what used it ended with the endpoint.
+            // SAFETY: this endpoint unpacked the key, which is destroyed once. Closing ended all
+            // operations that used it.
             unsafe { (self.worker.library().api.ucp_rkey_destroy)(key) };
         }
     }
 }
 
-/// The right to reach a peer's memory through one endpoint.
+/// An unpacked key for accessing a peer's memory through one endpoint.
 #[derive(Debug)]
 pub struct RemoteKey {
     endpoint: Rc<Inner>,
@@ -158,44 +164,46 @@ pub struct RemoteKey {
 }
 
 impl RemoteKey {
-    /// Reads `len` bytes at the peer's address `from` into `to`. `known` is the registration of the memory around `to`, if
-    /// there is one.
+    /// Starts reading `len` bytes from the remote address `src` into `dst`.
     ///
     /// # Safety
-    /// `to` has `len` writable bytes until the request is over or the worker is gone, and `known` covers them.
-    pub unsafe fn get(&self, to: *mut u8, len: usize, from: u64, known: Option<&Memory>) -> Result<Request, Fault> {
-        let (api, params) = (&self.endpoint.worker.library().api, with_memory(known));
-        // SAFETY: living handles of one endpoint; the caller promises the memory.
-        let pointer =
-            unsafe { (api.ucp_get_nbx)(self.endpoint.raw, to.cast(), len, from, self.raw, &raw const params) };
-        self.endpoint.request("get", pointer)
+    /// `dst` must be writable for `len` bytes until the request completes or the worker is
+    /// destroyed. `registration`, if given, must cover those bytes.
+    pub unsafe fn get(&self, dst: *mut u8, len: usize, src: u64, registration: Option<&MemoryRegistration>) -> Result<Request, UcxError> {
+        let (api, params) = (&self.endpoint.worker.library().api, params_with_registration(registration));
+        // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
+        let status_ptr =
+            unsafe { (api.ucp_get_nbx)(self.endpoint.raw, dst.cast(), len, src, self.raw, &raw const params) };
+        self.endpoint.wrap_request("get", status_ptr)
     }
 
-    /// Writes `len` bytes from `from` to the peer's address `to`. `known` is as for [`RemoteKey::get`].
+    /// Starts writing `len` bytes from `src` to the remote address `dst`.
     ///
     /// # Safety
-    /// `from` has `len` readable bytes until the request is over or the worker is gone, and `known` covers them.
-    pub unsafe fn put(&self, from: *const u8, len: usize, to: u64, known: Option<&Memory>) -> Result<Request, Fault> {
-        let (api, params) = (&self.endpoint.worker.library().api, with_memory(known));
-        // SAFETY: living handles of one endpoint; the caller promises the memory.
-        let pointer =
-            unsafe { (api.ucp_put_nbx)(self.endpoint.raw, from.cast(), len, to, self.raw, &raw const params) };
-        self.endpoint.request("put", pointer)
+    /// `src` must be readable for `len` bytes until the request completes or the worker is
+    /// destroyed. `registration`, if given, must cover those bytes.
+    pub unsafe fn put(&self, src: *const u8, len: usize, dst: u64, registration: Option<&MemoryRegistration>) -> Result<Request, UcxError> {
+        let (api, params) = (&self.endpoint.worker.library().api, params_with_registration(registration));
+        // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
+        let status_ptr =
+            unsafe { (api.ucp_put_nbx)(self.endpoint.raw, src.cast(), len, dst, self.raw, &raw const params) };
+        self.endpoint.wrap_request("put", status_ptr)
     }
 }
 
-fn with_memory(known: Option<&Memory>) -> ucp_request_param_t {
-    let mut params = parameters();
-    if let Some(memory) = known {
+fn params_with_registration(registration: Option<&MemoryRegistration>) -> ucp_request_param_t {
+    let mut params = default_params();
+    if let Some(memory) = registration {
         params.op_attr_mask = UCP_OP_ATTR_FIELD_MEMH;
         params.memh = memory.raw;
     }
     params
 }
 
-/// An operation. Dropping it does not end it: its memory is UCX's until it is over or the worker is gone.
+/// A non-blocking operation. Dropping does not cancel it: UCX uses the buffer until completion or
+/// until the worker is destroyed.
 #[derive(Debug)]
-#[must_use = "an operation may be under way"]
+#[must_use = "the operation may still be in flight"]
 pub struct Request {
     endpoint: Rc<Inner>,
     call: &'static str,
@@ -203,23 +211,24 @@ pub struct Request {
 }
 
 impl Request {
-    /// Whether it is over; how it ended is told once.
-    pub fn over(&self) -> Result<bool, Fault> {
+    /// Returns whether the operation has completed. An error is returned only once.
+    pub fn is_complete(&self) -> Result<bool, UcxError> {
         let Some(request) = self.pending.get() else { return Ok(true) };
         let library = self.endpoint.worker.library();
-        // SAFETY: pending, so not freed.
-        match unsafe { library.over(self.call, request) } {
+        // SAFETY: a pending request has not been freed.
+        match unsafe { library.is_complete(self.call, request) } {
             Ok(false) => Ok(false),
-            ended => {
+            result => {
                 self.free();
-                ended
+                result
             }
         }
     }
 
     fn free(&self) {
         if let Some(request) = self.pending.take() {
-            // SAFETY: returned by UCX and freed once. One that is not over yet is freed by UCX at its end.
+            // SAFETY: the request came from UCX and is freed once. UCX defers freeing an incomplete
+            // request.
             unsafe { (self.endpoint.worker.library().api.ucp_request_free)(request) };
         }
     }

@@ -1,21 +1,20 @@
-//! UCX's communication library (UCP), opened at run time: checked-in bindings and safe handles over them.
+//! Bindings and safe handles for UCX's UCP library, loaded at run time.
 //!
-//! Called by the transport `ucx` of `starling-kv-transport`; calls libucp. A program that links this crate needs no UCX: without one
-//! [`Library::load`] says so. The published crate of this name binds UCP 1.4, which no living UCX speaks.
+//! UCX is not needed to build; [`Library::load`] fails if it is missing. The published `ucx-sys`
+//! crate binds the obsolete UCP 1.4.
 //!
-//! What the handles see to:
+//! The handles enforce:
 //!
-//! - Order of destruction. UCX aborts the process when a context goes before its workers, memory or keys; each handle
-//!   therefore holds what it was made from.
-//! - Threads. A [`Context`] and its [`Memory`] are shared by all threads. A [`Worker`] and what is made from it stay on
-//!   the thread that made it, which the compiler checks: they are not `Send`.
-//! - Failure. Every endpoint is made in UCX's mode `PEER` with a handler, and is closed by force: only then do its
-//!   outstanding requests end when the peer is dead or stands still.
+//! - Destruction order. UCX aborts if a context is destroyed before its workers, memory or keys, so
+//!   each handle keeps its parent alive.
+//! - Thread affinity. [`Context`] and [`MemoryRegistration`] can be shared. A [`Worker`] and its
+//!   children are not `Send`.
+//! - Failure handling. Endpoints use the `PEER` error mode and are force-closed. Otherwise,
+//!   requests to a dead or stalled peer never complete.
+//! - One copy of UCX per process, because two copies hang each other.
 //!
-//! What no handle can see to: the library is C code that reads a peer's messages, and one-sided operations have no
-//! authentication. Who holds a worker's address and a key can read and write the memory behind it.
-//!
-//! Never: loads two copies of UCX into one process (they hang each other).
+//! UCX parses peer messages in C and has no authentication: a worker address and a remote key give
+//! read-write access to the registered memory.
 
 mod bindings;
 mod context;
@@ -24,13 +23,13 @@ mod library;
 mod worker;
 
 pub use context::Context;
-pub use context::Memory;
+pub use context::MemoryRegistration;
 pub use endpoint::Endpoint;
 pub use endpoint::RemoteKey;
 pub use endpoint::Request;
-pub use library::Fault;
+pub use library::UcxError;
 pub use library::Library;
 pub use library::LoadError;
-pub use library::OLDEST;
+pub use library::MIN_VERSION;
 pub use library::Version;
 pub use worker::Worker;

@@ -1,7 +1,6 @@
-//! Finds and opens the library, once a process, and checks that it is one that the bindings fit.
+//! Loads UCX once per process and checks its version.
 //!
-//! Called by whoever starts UCX; calls the dynamic loader. Never: unloads it. UCX has threads' and exit handlers of its
-//! own that must not lose their code.
+//! The library is never unloaded, because it installs thread and exit handlers.
 
 use std::ffi::CStr;
 use std::ffi::c_char;
@@ -27,22 +26,21 @@ use crate::bindings::UCS_INPROGRESS;
 use crate::bindings::ucs_status_ptr_t;
 use crate::bindings::ucs_status_t;
 
-/// The oldest version of UCX that was tried with these bindings.
-pub const OLDEST: Version = Version { major: 1, minor: 13, patch: 0 };
+/// The oldest UCX version tested with these bindings.
+pub const MIN_VERSION: Version = Version { major: 1, minor: 13, patch: 0 };
 
-/// The name by which the system's loader knows the library.
-const SYSTEM: &str = "libucp.so.0";
-/// Its parts, each before those that need it.
-const PARTS: [&str; 4] = ["libucm.so.0", "libucs.so.0", "libuct.so.0", SYSTEM];
+const UCP_SONAME: &str = "libucp.so.0";
+/// UCX's shared libraries, in dependency order.
+const LIBRARIES: [&str; 4] = ["libucm.so.0", "libucs.so.0", "libuct.so.0", UCP_SONAME];
 
 /// A version of UCX.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
-    /// Changes with the ABI.
+    /// Incremented for ABI changes.
     pub major: u32,
-    /// Changes with additions.
+    /// Incremented for new features.
     pub minor: u32,
-    /// Changes with repairs.
+    /// Incremented for bug fixes.
     pub patch: u32,
 }
 
@@ -52,33 +50,33 @@ impl fmt::Display for Version {
     }
 }
 
-/// Why there is no UCX here.
+/// The reason UCX could not be loaded.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LoadError {
-    /// The loader found no library, or it lacks a part or a function.
+    /// The library, a dependency or a symbol is missing.
     #[error("{0}")]
-    Absent(String),
-    /// There is one that the bindings do not fit.
-    #[error("UCX {0} is not supported, 1.x from {OLDEST} on is")]
+    NotFound(String),
+    /// The library's version is incompatible with the bindings.
+    #[error("UCX {0} is not supported; install {MIN_VERSION} or a later 1.x release")]
     Version(Version),
     /// Another copy is in use in this process.
-    #[error("UCX was loaded from {0} already")]
-    Another(PathBuf),
+    #[error("UCX is already loaded from {0}")]
+    AlreadyLoaded(PathBuf),
 }
 
-/// A call that UCX refused or that failed.
+/// A failed UCX call.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("{call}: {text}")]
-pub struct Fault {
-    /// The function.
+#[error("{call}: {message}")]
+pub struct UcxError {
+    /// Name of the failed call.
     pub call: &'static str,
-    /// UCX's status, below 0.
+    /// Negative `ucs_status_t` value.
     pub code: i8,
-    /// What UCX says of it.
-    pub text: String,
+    /// UCX's description of the status.
+    pub message: String,
 }
 
-/// UCX, loaded.
+/// The loaded UCX library.
 #[derive(Debug)]
 pub struct Library {
     pub(crate) api: Api,
@@ -89,14 +87,15 @@ pub struct Library {
 static LOADED: Mutex<Option<(Option<PathBuf>, Arc<Library>)>> = Mutex::new(None);
 
 impl Library {
-    /// Opens the library at `path` (`libucp.so.0` with its parts beside it, as in a wheel of PyPI's `libucx`), or the
-    /// system's. A second call returns the first one's. `quiet` turns UCX's own messages to standard output off.
+    /// Loads `libucp.so.0` from `path`, or from the system if `None`. Its dependencies must be in
+    /// the same directory, as in PyPI's `libucx` wheel. Later calls with the same path return the
+    /// same instance. `quiet` disables UCX's logging to stdout.
     pub fn load(path: Option<&Path>, quiet: bool) -> Result<Arc<Self>, LoadError> {
         let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((asked, library)) = &*loaded {
-            return match asked.as_deref() == path {
+        if let Some((loaded_path, library)) = &*loaded {
+            return match loaded_path.as_deref() == path {
                 true => Ok(Arc::clone(library)),
-                false => Err(LoadError::Another(library.path.clone())),
+                false => Err(LoadError::AlreadyLoaded(library.path.clone())),
             };
         }
         let library = Arc::new(open(path, quiet)?);
@@ -104,109 +103,110 @@ impl Library {
         Ok(library)
     }
 
-    /// What was loaded.
+    /// The version reported by the library.
     #[must_use]
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// The file that was asked for.
+    /// The path or name passed to the dynamic loader.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// `Err` for a status below 0.
-    pub(crate) fn check(&self, call: &'static str, status: ucs_status_t) -> Result<(), Fault> {
-        if status >= 0 { Ok(()) } else { Err(self.fault(call, status)) }
+    /// Converts a negative status to an error.
+    pub(crate) fn check(&self, call: &'static str, status: ucs_status_t) -> Result<(), UcxError> {
+        if status >= 0 { Ok(()) } else { Err(self.status_error(call, status)) }
     }
 
-    pub(crate) fn fault(&self, call: &'static str, status: ucs_status_t) -> Fault {
-        // SAFETY: it takes any number and returns a constant text.
-        let text = unsafe { CStr::from_ptr((self.api.ucs_status_string)(status)) };
-        Fault { call, code: status, text: text.to_string_lossy().into_owned() }
+    pub(crate) fn status_error(&self, call: &'static str, status: ucs_status_t) -> UcxError {
+        // SAFETY: `ucs_status_string` accepts any value and returns a static string.
+        let message = unsafe { CStr::from_ptr((self.api.ucs_status_string)(status)) };
+        UcxError { call, code: status, message: message.to_string_lossy().into_owned() }
     }
 
-    /// What an operation returned: `None` when it is complete, a request that is under way, or an error.
-    pub(crate) fn begun(
+    /// Returns the pending request, or `None` if the operation completed immediately.
+    pub(crate) fn decode_status_ptr(
         &self,
         call: &'static str,
-        pointer: ucs_status_ptr_t,
-    ) -> Result<Option<ucs_status_ptr_t>, Fault> {
-        // UCX puts a status where no address can be: in the last hundred bytes of memory.
-        let number = pointer as isize;
-        if number == 0 {
+        status_ptr: ucs_status_ptr_t,
+    ) -> Result<Option<ucs_status_ptr_t>, UcxError> {
+        // UCX encodes errors as the top 100 pointer values.
+        let value = status_ptr as isize;
+        if value == 0 {
             Ok(None)
-        } else if (isize::from(UCS_ERR_LAST)..0).contains(&number) {
-            Err(self.fault(call, number as ucs_status_t))
+        } else if (isize::from(UCS_ERR_LAST)..0).contains(&value) {
+            Err(self.status_error(call, value as ucs_status_t))
         } else {
-            Ok(Some(pointer))
+            Ok(Some(status_ptr))
         }
     }
 
-    /// Whether a request is over.
+    /// Returns whether `request` has completed.
     ///
     /// # Safety
     /// `request` was returned by an operation and not freed.
-    pub(crate) unsafe fn over(&self, call: &'static str, request: ucs_status_ptr_t) -> Result<bool, Fault> {
-        // SAFETY: the caller's promise.
+    pub(crate) unsafe fn is_complete(&self, call: &'static str, request: ucs_status_ptr_t) -> Result<bool, UcxError> {
+        // SAFETY: guaranteed by the caller.
         let status = unsafe { (self.api.ucp_request_check_status)(request) };
         self.check(call, status)?;
         Ok(status != UCS_INPROGRESS)
     }
 }
 
-/// The loader's own words: they name the file.
-fn absent(error: impl std::error::Error) -> LoadError {
-    LoadError::Absent(error.source().map_or_else(|| error.to_string(), ToString::to_string))
+/// Uses the dynamic loader's message, which includes the file name.
+fn not_found(error: impl std::error::Error) -> LoadError {
+    LoadError::NotFound(error.source().map_or_else(|| error.to_string(), ToString::to_string))
 }
 
-fn handle(name: impl libloading::AsFilename, flags: c_int) -> Result<Handle, LoadError> {
-    // SAFETY: UCX's initialisers set up its own state and signal handlers, which `settle` takes back.
-    unsafe { Handle::open(Some(name), flags) }.map_err(absent)
+fn dlopen(name: impl libloading::AsFilename, flags: c_int) -> Result<Handle, LoadError> {
+    // SAFETY: UCX's initializers only set up its own state and signal handlers, which
+    // `undo_global_hooks` removes.
+    unsafe { Handle::open(Some(name), flags) }.map_err(not_found)
 }
 
 fn open(path: Option<&Path>, quiet: bool) -> Result<Library, LoadError> {
     let library = match path {
-        None => handle(SYSTEM, RTLD_NOW | RTLD_LOCAL)?,
+        None => dlopen(UCP_SONAME, RTLD_NOW | RTLD_LOCAL)?,
         Some(path) => {
-            // A wheel's libraries look for each other where they were built. Loaded by their paths first, they are found
-            // by their names. The first ones need each other, so their functions are looked up when they are called.
-            for part in &PARTS[..3] {
-                // Never unloaded: the last one needs it.
-                std::mem::forget(handle(path.with_file_name(part), RTLD_LAZY | RTLD_GLOBAL)?);
+            // A wheel's libraries search their build-time paths, so preload the dependencies by
+            // full path. They depend on each other, which requires lazy binding.
+            for dependency in &LIBRARIES[..3] {
+                // Never unloaded, because libucp depends on it.
+                std::mem::forget(dlopen(path.with_file_name(dependency), RTLD_LAZY | RTLD_GLOBAL)?);
             }
-            handle(path, RTLD_NOW | RTLD_GLOBAL)?
+            dlopen(path, RTLD_NOW | RTLD_GLOBAL)?
         }
     };
     let library = libloading::Library::from(library);
-    let version = version(&library)?;
-    if version.major != OLDEST.major || version < OLDEST {
+    let version = query_version(&library)?;
+    if version.major != MIN_VERSION.major || version < MIN_VERSION {
         std::mem::forget(library);
         return Err(LoadError::Version(version));
     }
-    settle(&library, quiet);
-    // SAFETY: the version is one whose functions have these signatures, and the library is never unloaded.
+    undo_global_hooks(&library, quiet);
+    // SAFETY: the version check guarantees matching signatures, and the library is never unloaded.
     let api = unsafe { Api::find(&library) };
     std::mem::forget(library);
-    Ok(Library { api: api.map_err(absent)?, version, path: path.unwrap_or(Path::new(SYSTEM)).to_owned() })
+    Ok(Library { api: api.map_err(not_found)?, version, path: path.unwrap_or(Path::new(UCP_SONAME)).to_owned() })
 }
 
-fn version(library: &libloading::Library) -> Result<Version, LoadError> {
+fn query_version(library: &libloading::Library) -> Result<Version, LoadError> {
     type GetVersion = unsafe extern "C" fn(major: *mut c_uint, minor: *mut c_uint, patch: *mut c_uint);
-    // SAFETY: this function has had this signature in every UCX.
-    let get = unsafe { library.get::<GetVersion>("ucp_get_version\0") }.map_err(absent)?;
+    // SAFETY: the signature is the same in every UCX version.
+    let get = unsafe { library.get::<GetVersion>("ucp_get_version\0") }.map_err(not_found)?;
     let (mut major, mut minor, mut patch) = (0, 0, 0);
-    // SAFETY: three places for three numbers.
+    // SAFETY: all three out-pointers are valid.
     unsafe { get(&raw mut major, &raw mut minor, &raw mut patch) };
     Ok(Version { major, minor, patch })
 }
 
-/// Takes back what UCX does to a process when it is loaded: handlers of fatal signals, messages on standard output.
-/// A library without these functions keeps them, and that is all.
-fn settle(library: &libloading::Library, quiet: bool) {
+/// Removes UCX's fatal signal handlers and, if `quiet`, its logging. Missing symbols are ignored.
+fn undo_global_hooks(library: &libloading::Library, quiet: bool) {
     type Disable = unsafe extern "C" fn();
-    // SAFETY: `void ucs_debug_disable_signals(void)` since UCX 1.6; it puts back the handlers that were there before.
+    // SAFETY: `void ucs_debug_disable_signals(void)` since UCX 1.6. It restores the previous
+    // handlers.
     if let Ok(disable) = unsafe { library.get::<Disable>("ucs_debug_disable_signals\0") } {
         // SAFETY: as above.
         unsafe { disable() };
@@ -216,7 +216,7 @@ fn settle(library: &libloading::Library, quiet: bool) {
     if let Ok(set) = unsafe { library.get::<Set>("ucs_global_opts_set_value\0") }
         && quiet
     {
-        // SAFETY: two texts that end with zero. A name that it does not know it refuses.
-        let _unknown = unsafe { set(c"LOG_LEVEL".as_ptr(), c"fatal".as_ptr()) };
+        // SAFETY: both strings are NUL-terminated, and UCX rejects unknown option names.
+        let _status = unsafe { set(c"LOG_LEVEL".as_ptr(), c"fatal".as_ptr()) };
     }
 }

@@ -1,7 +1,6 @@
-//! A worker: one thread's queue of UCX operations.
+//! Single-threaded UCP worker.
 //!
-//! Called by the thread that owns it. Never: leaves that thread (`Rc` sees to it), which is why it can be made in UCX's
-//! fastest mode.
+//! Workers are not `Send`, which allows UCX's fastest thread mode.
 
 use std::cell::OnceCell;
 use std::ffi::c_uint;
@@ -17,63 +16,64 @@ use std::sync::Arc;
 
 use crate::bindings::*;
 use crate::context::Context;
-use crate::context::INVALID;
+use crate::context::UCS_ERR_INVALID_PARAM;
 use crate::endpoint::Endpoint;
-use crate::library::Fault;
+use crate::library::UcxError;
 use crate::library::Library;
 
-/// The number by which UCX knows this crate's one kind of message.
-pub(crate) const MESSAGE: c_uint = 1;
+/// The only active message ID that this crate uses.
+pub(crate) const ACTIVE_MESSAGE_ID: c_uint = 1;
 
-type Take = dyn Fn(&[u8], &[u8]);
+type MessageCallback = dyn Fn(&[u8], &[u8]);
 
-/// Who takes messages: their header and their bytes.
-struct Taker(Box<Take>);
+/// Receives each message's header and payload.
+struct MessageHandler(Box<MessageCallback>);
 
-impl fmt::Debug for Taker {
+impl fmt::Debug for MessageHandler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Taker")
+        f.write_str("MessageHandler")
     }
 }
 
-/// Called by UCX in `ucp_worker_progress`, so on the worker's thread.
+/// Active message callback. Runs on the worker's thread, inside `ucp_worker_progress`.
 unsafe extern "C" fn on_message(
-    taker: *mut c_void,
+    handler: *mut c_void,
     header: *const c_void,
     header_length: usize,
     data: *mut c_void,
     length: usize,
     param: *const ucp_am_recv_param_t,
 ) -> ucs_status_t {
-    // SAFETY: UCX passes a living parameter.
-    let apart = unsafe { (*param).recv_attr } & UCP_AM_RECV_ATTR_FLAG_RNDV != 0;
+    // SAFETY: UCX passes a valid `param`.
+    let is_rendezvous = unsafe { (*param).recv_attr } & UCP_AM_RECV_ATTR_FLAG_RNDV != 0;
     let bytes = |start: *const c_void, len: usize| match len {
         0 => [].as_slice(),
-        // SAFETY: UCX passes that many bytes, for the time of this call.
+        // SAFETY: UCX provides `len` bytes that are valid during this callback.
         _ => unsafe { slice::from_raw_parts(start.cast::<u8>(), len) },
     };
-    // Where the bytes would have to be fetched, `data` is none of them: nobody here sends so.
-    let data = if apart { [].as_slice() } else { bytes(data, length) };
-    // SAFETY: the address of the worker's taker, which is dropped after the worker and never changed.
-    let Taker(take) = unsafe { &*taker.cast::<Taker>() };
-    take(bytes(header, header_length), data);
+    // For rendezvous messages, `data` is not the payload. This crate sends only eager messages.
+    let data = if is_rendezvous { [].as_slice() } else { bytes(data, length) };
+    // SAFETY: the argument points to the worker's handler, which is immutable and outlives the
+    // worker.
+    let MessageHandler(callback) = unsafe { &*handler.cast::<MessageHandler>() };
+    callback(bytes(header, header_length), data);
     UCS_OK
 }
 
-/// See the module.
+/// A UCP progress engine, bound to the thread that created it.
 #[derive(Debug)]
 pub struct Worker {
     pub(crate) inner: Rc<Inner>,
 }
 
-/// What a worker's handles hold.
+/// Worker state shared with its endpoints.
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) context: Arc<Context>,
     pub(crate) raw: ucp_worker_h,
-    event: RawFd,
-    /// In a box, because UCX knows its address; dropped after the worker.
-    taker: OnceCell<Box<Taker>>,
+    event_fd: RawFd,
+    /// Boxed because UCX holds a pointer to it. Dropped after the worker is destroyed.
+    handler: OnceCell<Box<MessageHandler>>,
 }
 
 impl Inner {
@@ -82,65 +82,67 @@ impl Inner {
     }
 
     pub(crate) fn progress(&self) -> bool {
-        // SAFETY: a living worker, on its own thread.
+        // SAFETY: the worker is valid and used on its own thread.
         unsafe { (self.library().api.ucp_worker_progress)(self.raw) > 0 }
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // SAFETY: endpoints, keys and requests hold this, so none is left; it is its own thread.
+        // SAFETY: endpoints, keys and requests keep the worker alive, so none remains. This is the
+        // worker's own thread.
         unsafe { (self.library().api.ucp_worker_destroy)(self.raw) };
     }
 }
 
 impl Worker {
-    /// A worker of this thread.
-    pub fn new(context: &Arc<Context>) -> Result<Self, Fault> {
+    /// Creates a worker for the current thread.
+    pub fn new(context: &Arc<Context>) -> Result<Self, UcxError> {
         let library = &context.library;
-        // SAFETY: for this structure zeroes are values; the mask says which count.
+        // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_worker_params_t = unsafe { zeroed() };
         params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE;
         params.thread_mode = UCS_THREAD_MODE_SINGLE;
         let mut raw = ptr::null_mut();
-        // SAFETY: a living context and parameters, and a place for the result.
+        // SAFETY: the context, parameters and out-pointer are valid.
         let status = unsafe { (library.api.ucp_worker_create)(context.raw, &raw const params, &raw mut raw) };
         library.check("ucp_worker_create", status)?;
-        let mut inner = Inner { context: Arc::clone(context), raw, event: -1, taker: OnceCell::new() };
-        // SAFETY: a living worker and a place for the result.
-        let status = unsafe { (library.api.ucp_worker_get_efd)(raw, &raw mut inner.event) };
+        let mut inner = Inner { context: Arc::clone(context), raw, event_fd: -1, handler: OnceCell::new() };
+        // SAFETY: the worker and out-pointer are valid.
+        let status = unsafe { (library.api.ucp_worker_get_efd)(raw, &raw mut inner.event_fd) };
         library.check("ucp_worker_get_efd", status)?;
         Ok(Self { inner: Rc::new(inner) })
     }
 
-    /// Gives every message that comes from now on to `take`: its header and its bytes, which are UCX's and gone after the
-    /// call. It is called by [`Worker::progress`] and must not call that. Once for each worker; messages before it are lost.
-    pub fn on_message(&self, take: impl Fn(&[u8], &[u8]) + 'static) -> Result<(), Fault> {
+    /// Sets the active message handler, at most once per worker. Earlier messages are lost.
+    /// `callback` receives the header and payload inside [`Worker::progress`] and must not re-enter
+    /// it.
+    pub fn on_message(&self, callback: impl Fn(&[u8], &[u8]) + 'static) -> Result<(), UcxError> {
         let library = self.inner.library();
         let call = "ucp_worker_set_am_recv_handler";
-        let fresh = self.inner.taker.set(Box::new(Taker(Box::new(take)))).is_ok();
-        let taker = self.inner.taker.get().filter(|_| fresh).ok_or_else(|| library.fault(call, INVALID))?;
-        // SAFETY: for this structure zeroes are values; the mask says which count.
+        let installed = self.inner.handler.set(Box::new(MessageHandler(Box::new(callback)))).is_ok();
+        let handler = self.inner.handler.get().filter(|_| installed).ok_or_else(|| library.status_error(call, UCS_ERR_INVALID_PARAM))?;
+        // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_am_handler_param_t = unsafe { zeroed() };
         params.field_mask =
             UCP_AM_HANDLER_PARAM_FIELD_ID | UCP_AM_HANDLER_PARAM_FIELD_CB | UCP_AM_HANDLER_PARAM_FIELD_ARG;
-        params.id = MESSAGE;
+        params.id = ACTIVE_MESSAGE_ID;
         params.cb = Some(on_message);
-        params.arg = ptr::from_ref::<Taker>(taker).cast_mut().cast();
-        // SAFETY: a living worker and parameters.
+        params.arg = ptr::from_ref::<MessageHandler>(handler).cast_mut().cast();
+        // SAFETY: the worker and parameters are valid.
         library.check(call, unsafe { (library.api.ucp_worker_set_am_recv_handler)(self.inner.raw, &raw const params) })
     }
 
-    /// Does what can be done now; false when there was nothing.
+    /// Advances pending operations without blocking. Returns whether any progress was made.
     #[must_use]
     pub fn progress(&self) -> bool {
         self.inner.progress()
     }
 
-    /// Prepares for sleep: true when [`Worker::event`] will become readable with the next thing to do, false when there is
-    /// something already.
-    pub fn arm(&self) -> Result<bool, Fault> {
-        // SAFETY: a living worker, on its own thread.
+    /// Arms [`Worker::event_fd`] for the next event. Returns `false` if events are already pending,
+    /// in which case the caller must not sleep.
+    pub fn arm(&self) -> Result<bool, UcxError> {
+        // SAFETY: the worker is valid and used on its own thread.
         let status = unsafe { (self.inner.library().api.ucp_worker_arm)(self.inner.raw) };
         if status == UCS_ERR_BUSY {
             return Ok(false);
@@ -148,34 +150,34 @@ impl Worker {
         self.inner.library().check("ucp_worker_arm", status).map(|()| true)
     }
 
-    /// Becomes readable when an armed worker has something to do. Only to be waited on.
+    /// Becomes readable when an armed worker has an event. Poll it, but do not read from it.
     #[must_use]
-    pub fn event(&self) -> BorrowedFd<'_> {
-        // SAFETY: UCX keeps it open as long as the worker lives.
-        unsafe { BorrowedFd::borrow_raw(self.inner.event) }
+    pub fn event_fd(&self) -> BorrowedFd<'_> {
+        // SAFETY: UCX keeps the descriptor open for the worker's lifetime.
+        unsafe { BorrowedFd::borrow_raw(self.inner.event_fd) }
     }
 
-    /// How peers reach this worker, as bytes for [`Worker::connect`]: some dozens for each network device.
-    pub fn address(&self) -> Result<Vec<u8>, Fault> {
+    /// Returns the packed address for [`Worker::connect`], a few dozen bytes per network device.
+    pub fn address(&self) -> Result<Vec<u8>, UcxError> {
         let library = self.inner.library();
         let (mut address, mut len) = (ptr::null_mut(), 0);
-        // SAFETY: a living worker, and places for the results.
+        // SAFETY: the worker and out-pointers are valid.
         let status = unsafe { (library.api.ucp_worker_get_address)(self.inner.raw, &raw mut address, &raw mut len) };
         library.check("ucp_worker_get_address", status)?;
-        // SAFETY: UCX returned `len` bytes there, which stay until they are released below.
+        // SAFETY: UCX returned a buffer of `len` bytes, valid until released below.
         let bytes = unsafe { std::slice::from_raw_parts(address.cast::<u8>(), len) }.to_vec();
         // SAFETY: made above, released once.
         unsafe { (library.api.ucp_worker_release_address)(self.inner.raw, address) };
         Ok(bytes)
     }
 
-    /// A connection to the worker with this address. Fails when no way of UCX leads there; a peer that is gone shows
-    /// later.
+    /// Creates an endpoint to a remote worker. Fails if no UCX transport can reach it. A dead peer
+    /// is detected only later.
     ///
     /// # Safety
-    /// `address` is what [`Worker::address`] returned in a process that is trusted: UCX reads it without checks.
-    pub unsafe fn connect(&self, address: &[u8]) -> Result<Endpoint, Fault> {
-        // SAFETY: the caller's promise.
+    /// `address` must come from [`Worker::address`] in a trusted process. UCX does not validate it.
+    pub unsafe fn connect(&self, address: &[u8]) -> Result<Endpoint, UcxError> {
+        // SAFETY: guaranteed by the caller.
         unsafe { Endpoint::new(&self.inner, address) }
     }
 }

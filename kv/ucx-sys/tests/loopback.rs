@@ -1,5 +1,4 @@
-//! The real library, between two contexts of this process: what is put can be got back, and a peer that is gone is an
-//! error.
+//! Loopback tests against the real UCX library, using two contexts in one process.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -15,14 +14,14 @@ use ucx_sys::Context;
 use ucx_sys::Endpoint;
 use ucx_sys::Library;
 use ucx_sys::LoadError;
-use ucx_sys::Memory;
-use ucx_sys::OLDEST;
+use ucx_sys::MemoryRegistration;
+use ucx_sys::MIN_VERSION;
 use ucx_sys::Request;
 use ucx_sys::Worker;
 
 const BYTES: usize = 1 << 20;
 
-/// Shared memory of UCX with peers that can fail.
+/// Shared-memory transports with peer error handling.
 const OPTIONS: &[(&str, &str)] = &[("TLS", "posix,sysv,self"), ("MM_ERROR_HANDLING", "y")];
 
 fn library() -> Arc<Library> {
@@ -30,7 +29,7 @@ fn library() -> Arc<Library> {
     Library::load(path.as_deref(), true).expect("this test needs UCX; see docs/testing.md")
 }
 
-/// A peer: a thread with a worker and memory, until it is dropped.
+/// A thread that serves registered memory until shut down.
 struct Peer {
     stop: Arc<AtomicBool>,
     thread: Option<thread::JoinHandle<Vec<u8>>>,
@@ -39,15 +38,15 @@ struct Peer {
     base: u64,
 }
 
-fn serve(library: &Arc<Library>, stop: &AtomicBool, told: &mpsc::Sender<(Vec<u8>, Vec<u8>, u64)>) -> Vec<u8> {
+fn serve(library: &Arc<Library>, stop: &AtomicBool, ready_tx: &mpsc::Sender<(Vec<u8>, Vec<u8>, u64)>) -> Vec<u8> {
     let context = Context::open(library, OPTIONS).expect("a context");
-    let mut bytes: Vec<u8> = (0..BYTES).map(|at| (at % 251) as u8).collect();
+    let mut bytes: Vec<u8> = (0..BYTES).map(|offset| (offset % 251) as u8).collect();
     let base = bytes.as_mut_ptr();
     // SAFETY: `bytes` outlives the memory and the worker.
     let memory = unsafe { context.register(base, BYTES) }.expect("registered");
     let worker = Worker::new(&context).expect("a worker");
-    let told = told.send((worker.address().expect("an address"), memory.key().expect("a key"), base as u64));
-    told.expect("somebody waits");
+    let sent = ready_tx.send((worker.address().expect("an address"), memory.pack_rkey().expect("a key"), base as u64));
+    sent.expect("send peer address");
     while !stop.load(Ordering::Acquire) {
         if !worker.progress() {
             thread::yield_now();
@@ -61,29 +60,28 @@ fn serve(library: &Arc<Library>, stop: &AtomicBool, told: &mpsc::Sender<(Vec<u8>
 impl Peer {
     fn start(library: &Arc<Library>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (told, tell) = mpsc::channel();
-        let (theirs, library) = (Arc::clone(&stop), Arc::clone(library));
-        let thread = thread::spawn(move || serve(&library, &theirs, &told));
-        let (address, key, base) = tell.recv().expect("the peer starts");
+        let (ready_tx, ready_rx) = mpsc::channel();
+        let (thread_stop, library) = (Arc::clone(&stop), Arc::clone(library));
+        let thread = thread::spawn(move || serve(&library, &thread_stop, &ready_tx));
+        let (address, key, base) = ready_rx.recv().expect("the peer starts");
         Self { stop, thread: Some(thread), address, key, base }
     }
 
-    fn end(mut self) -> Vec<u8> {
+    fn shutdown(mut self) -> Vec<u8> {
         self.stop.store(true, Ordering::Release);
         self.thread.take().expect("once").join().expect("the peer ends")
     }
 }
 
 fn connect(worker: &Worker, peer: &Peer) -> Endpoint {
-    // SAFETY: it comes from `Worker::address`.
+    // SAFETY: the address comes from `Worker::address`.
     unsafe { worker.connect(&peer.address) }.expect("an endpoint")
 }
 
-/// How an operation ends.
-fn end(worker: &Worker, request: &Request) -> Result<(), ucx_sys::Fault> {
-    let give_up = Instant::now() + Duration::from_secs(20);
-    while !request.over()? {
-        assert!(Instant::now() < give_up, "an operation does not end");
+fn wait_for(worker: &Worker, request: &Request) -> Result<(), ucx_sys::UcxError> {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while !request.is_complete()? {
+        assert!(Instant::now() < deadline, "request timed out");
         if !worker.progress() {
             thread::yield_now();
         }
@@ -91,70 +89,70 @@ fn end(worker: &Worker, request: &Request) -> Result<(), ucx_sys::Fault> {
     Ok(())
 }
 
-fn local(context: &Arc<Context>) -> (Vec<u8>, Memory) {
+fn registered_buffer(context: &Arc<Context>) -> (Vec<u8>, MemoryRegistration) {
     let mut bytes = vec![0_u8; BYTES];
-    // SAFETY: the vector's memory stays where it is, and the tests drop it last.
+    // SAFETY: the vector is never reallocated, and the tests drop it last.
     let memory = unsafe { context.register(bytes.as_mut_ptr(), BYTES) }.expect("registered");
     (bytes, memory)
 }
 
 #[test]
-fn what_is_put_is_got_back() {
+fn get_and_put_transfer_data() {
     let library = library();
-    assert!(library.version() >= OLDEST);
+    assert!(library.version() >= MIN_VERSION);
     let peer = Peer::start(&library);
     let context = Context::open(&library, OPTIONS).expect("a context");
-    let (mut bytes, memory) = local(&context);
+    let (mut bytes, memory) = registered_buffer(&context);
     let worker = Worker::new(&context).expect("a worker");
     let endpoint = connect(&worker, &peer);
-    // SAFETY: it comes from `Memory::key`.
-    let key = unsafe { endpoint.key(&peer.key) }.expect("a key");
+    // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
+    let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("a key");
     // SAFETY: `bytes` outlives the worker.
-    let get = unsafe { key.get(bytes.as_mut_ptr(), 5_000, peer.base + 3, Some(&memory)) }.expect("begun");
-    assert_eq!(end(&worker, &get), Ok(()));
-    assert!(bytes[..5_000].iter().zip(3..).all(|(byte, at)| usize::from(*byte) == at % 251));
+    let get = unsafe { key.get(bytes.as_mut_ptr(), 5_000, peer.base + 3, Some(&memory)) }.expect("start get");
+    assert_eq!(wait_for(&worker, &get), Ok(()));
+    assert!(bytes[..5_000].iter().zip(3..).all(|(byte, offset)| usize::from(*byte) == offset % 251));
     bytes.fill(7);
     // SAFETY: as above.
-    let put = unsafe { key.put(bytes.as_ptr(), 300_000, peer.base + 1_000, Some(&memory)) }.expect("begun");
-    assert_eq!(end(&worker, &put), Ok(()));
-    let flush = endpoint.flush().expect("begun");
-    assert_eq!(end(&worker, &flush), Ok(()));
-    assert_eq!(endpoint.alive(), Ok(()));
+    let put = unsafe { key.put(bytes.as_ptr(), 300_000, peer.base + 1_000, Some(&memory)) }.expect("start put");
+    assert_eq!(wait_for(&worker, &put), Ok(()));
+    let flush = endpoint.flush().expect("start flush");
+    assert_eq!(wait_for(&worker, &flush), Ok(()));
+    assert_eq!(endpoint.check_connected(), Ok(()));
     drop((get, put, flush, endpoint));
     drop(key);
     drop((worker, memory));
-    let there = peer.end();
-    assert!(there[999] == (999 % 251) as u8 && there[1_000..301_000].iter().all(|byte| *byte == 7));
+    let remote_data = peer.shutdown();
+    assert!(remote_data[999] == (999 % 251) as u8 && remote_data[1_000..301_000].iter().all(|byte| *byte == 7));
 }
 
 #[test]
-fn an_idle_worker_can_sleep_and_an_endpoint_closes_with_work_under_way() {
+fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
     let library = library();
     let peer = Peer::start(&library);
     let context = Context::open(&library, OPTIONS).expect("a context");
-    let (mut bytes, memory) = local(&context);
+    let (mut bytes, memory) = registered_buffer(&context);
     for _ in 0..3 {
         let worker = Worker::new(&context).expect("a worker");
-        while !worker.arm().expect("it can be armed") {
-            let _more = worker.progress();
+        while !worker.arm().expect("arm worker") {
+            let _progressed = worker.progress();
         }
         let endpoint = connect(&worker, &peer);
-        // SAFETY: it comes from `Memory::key`.
-        let key = unsafe { endpoint.key(&peer.key) }.expect("a key");
+        // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
+        let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("a key");
         // SAFETY: `bytes` outlives the worker.
-        let begun: Vec<Request> = (0..50)
-            .map(|_| unsafe { key.get(bytes.as_mut_ptr(), BYTES, peer.base, Some(&memory)) }.expect("begun"))
+        let requests: Vec<Request> = (0..50)
+            .map(|_| unsafe { key.get(bytes.as_mut_ptr(), BYTES, peer.base, Some(&memory)) }.expect("start get"))
             .collect();
-        drop((begun, key, endpoint));
+        drop((requests, key, endpoint));
     }
     drop(memory);
-    assert_eq!(peer.end().len(), BYTES);
+    assert_eq!(peer.shutdown().len(), BYTES);
 }
 
 #[test]
-fn a_library_that_is_not_there_is_said_in_one_line() {
+fn missing_library_error_is_one_line_with_path() {
     let error = Library::load(Some(Path::new("/nowhere/libucp.so.0")), true).expect_err("nothing is there");
-    let LoadError::Absent(text) = &error else { panic!("{error}") };
+    let LoadError::NotFound(text) = &error else { panic!("{error}") };
     assert!(text.contains("/nowhere/"), "{text}");
     assert!(!text.contains('\n'));
 }

@@ -1,17 +1,14 @@
-//! What happens next: events by time, those of one instant in the order in which they were added.
-//!
-//! Called by the world for every event. Pure. Bounds: what is in flight, plus one tick for each node and outdated ones.
+//! Event queue ordered by virtual time, with FIFO order on ties.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 use super::Micros;
 
-/// A priority queue of events.
 #[derive(Debug)]
-pub(super) struct Queue<E> {
+pub(super) struct EventQueue<E> {
     heap: BinaryHeap<Entry<E>>,
-    added: u64,
+    last_seq: u64,
 }
 
 #[derive(Debug)]
@@ -27,7 +24,7 @@ impl<E> Entry<E> {
     }
 }
 
-// The heap yields the greatest: the earliest compares as that.
+// Reversed, because `BinaryHeap` is a max-heap.
 impl<E> Ord for Entry<E> {
     fn cmp(&self, other: &Self) -> Ordering {
         other.key().cmp(&self.key())
@@ -48,18 +45,18 @@ impl<E> PartialEq for Entry<E> {
 
 impl<E> Eq for Entry<E> {}
 
-impl<E> Queue<E> {
+impl<E> EventQueue<E> {
     pub(super) fn with_capacity(events: usize) -> Self {
-        Self { heap: BinaryHeap::with_capacity(events), added: 0 }
+        Self { heap: BinaryHeap::with_capacity(events), last_seq: 0 }
     }
 
-    pub(super) fn add(&mut self, at: Micros, event: E) {
-        self.added += 1;
-        self.heap.push(Entry { at, order: self.added, event });
+    pub(super) fn push(&mut self, at: Micros, event: E) {
+        self.last_seq += 1;
+        self.heap.push(Entry { at, order: self.last_seq, event });
     }
 
-    /// The next event if it is due by `until`, and when.
-    pub(super) fn pop_by(&mut self, until: Micros) -> Option<(Micros, E)> {
+    /// Pops the earliest event due at or before `until`.
+    pub(super) fn pop_due(&mut self, until: Micros) -> Option<(Micros, E)> {
         if self.heap.peek()?.at > until {
             return None;
         }
@@ -72,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn earliest_first_and_of_one_instant_in_order() {
-        let mut queue = Queue::with_capacity(4);
+    fn pops_by_time_then_insertion_order() {
+        let mut queue = EventQueue::with_capacity(4);
         for (at, event) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b')] {
-            queue.add(at, event);
+            queue.push(at, event);
         }
-        let order: Vec<char> = std::iter::from_fn(|| queue.pop_by(5)).map(|(_, event)| event).collect();
+        let order: Vec<char> = std::iter::from_fn(|| queue.pop_due(5)).map(|(_, event)| event).collect();
         assert_eq!(order, ['a', 'b', 'c', 'd']);
-        queue.add(9, 'e');
-        assert_eq!(queue.pop_by(8), None);
+        queue.push(9, 'e');
+        assert_eq!(queue.pop_due(8), None);
     }
 }

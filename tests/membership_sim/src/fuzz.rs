@@ -1,107 +1,105 @@
-//! Random faults on random clusters, with nothing asked but the invariants and that all agree at the end.
-//!
-//! Called by the command's `--fuzz` and by tests. Pure: one seed decides the cluster and all that happens to it.
+//! Injects random faults into random clusters, and checks invariants and eventual convergence.
 
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::Delay;
+use super::LatencyModel;
 use super::MS;
 use super::Micros;
-use super::Outcome;
+use super::ScenarioOutcome;
 use super::SECOND;
-use super::Setup;
+use super::WorldConfig;
 use super::World;
 
 /// Slots beyond the first nodes, for nodes that join later.
 const JOINERS: usize = 4;
-/// Time that the cluster gets to agree once nothing happens to it any more.
-const PATIENCE: Micros = 60 * SECOND;
+/// Time allowed for convergence after the last fault.
+const CONVERGENCE_TIMEOUT: Micros = 60 * SECOND;
 
-/// One random run. `told` is given each deed in words.
-pub fn fuzz(seed: u64, mut told: impl FnMut(String)) -> Outcome {
+/// Runs one fuzz case, passing a description of each action to `log`.
+pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
     let mut rng = StdRng::seed_from_u64(seed);
     let nodes = rng.random_range(3..=40);
     let loss = [0.0, 0.0, 0.02, 0.1, 0.2][rng.random_range(0..5)];
     let delay = if rng.random() {
-        Delay::default()
+        LatencyModel::default()
     } else {
-        Delay { most: 30 * MS, tail_share: 0.05, tail: 200 * MS, least: MS }
+        LatencyModel { max: 30 * MS, tail_probability: 0.05, tail: 200 * MS, min: MS }
     };
-    let mut world = World::new(Setup { seed, loss, delay, machines_die: rng.random() });
-    told(format!("{nodes} nodes, {loss} lost, machines die: {}", world.setup.machines_die));
+    let mut world = World::new(WorldConfig { seed, loss, delay, host_failures: rng.random() });
+    log(format!("{nodes} nodes, loss {loss}, host failures: {}", world.config.host_failures));
     world.start_all(nodes, rng.random_range(0..10) * SECOND / 2);
     if rng.random() {
-        world.until(PATIENCE, |world| world.views.agreed());
+        world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged());
     }
     for _ in 0..rng.random_range(3..=25) {
-        let deed = deed(&mut world, nodes, &mut rng);
-        told(format!("{:.3} s: {deed}", super::seconds(world.now())));
+        let action = apply_random_action(&mut world, nodes, &mut rng);
+        log(format!("{:.3} s: {action}", super::seconds(world.now())));
         let pause = if rng.random() { rng.random_range(0..=SECOND) } else { rng.random_range(0..=20 * SECOND) };
         world.run(pause);
     }
-    mend(&mut world, nodes);
-    told(format!("{:.3} s: all is mended", super::seconds(world.now())));
-    if world.until(PATIENCE, |world| world.views.agreed()).is_none() {
-        world.invariants.breach(world.now(), || "no agreement 60 s after all was mended".to_owned());
+    clear_faults(&mut world, nodes);
+    log(format!("{:.3} s: all faults cleared", super::seconds(world.now())));
+    if world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged()).is_none() {
+        world.invariants.record_violation(world.now(), || "not converged 60 s after all faults were cleared".to_owned());
     }
     if loss == 0.0 {
         world.run(15 * SECOND);
-        if !world.views.agreed() {
-            world.invariants.breach(world.now(), || "what was agreed did not last".to_owned());
+        if !world.views.is_converged() {
+            world.invariants.record_violation(world.now(), || "views diverged after converging".to_owned());
         }
     }
-    Outcome::of(&mut world, Vec::new())
+    ScenarioOutcome::from_world(&mut world, Vec::new())
 }
 
-/// Does something to the cluster, and says what.
-fn deed(world: &mut World, nodes: usize, rng: &mut StdRng) -> String {
+/// Applies a random action and returns its description.
+fn apply_random_action(world: &mut World, nodes: usize, rng: &mut StdRng) -> String {
     let slot = rng.random_range(0..nodes);
     match rng.random_range(0..14) {
-        // Node 0 is the seed that is always to be found: without one, nodes that start know nobody and nobody knows them.
+        // Node 0 stays up so that starting nodes always have a seed.
         0 | 1 if slot > 0 && world.is_live(slot) => {
             world.kill(slot);
             format!("{slot} is killed")
         }
         2 | 3 if !world.is_frozen(slot) => {
             world.start(slot);
-            format!("{slot} starts in its next life")
+            format!("{slot} restarts")
         }
         4 if slot > 0 && !world.is_frozen(slot) => {
             world.start_at(slot, slot, 100 + slot);
-            format!("{slot} starts in its next life at another address")
+            format!("{slot} restarts at another address")
         }
         5 | 6 if world.is_live(slot) => {
-            world.excuse(slot);
+            world.mark_faulty(slot);
             world.freeze(slot);
-            format!("{slot} is stopped")
+            format!("{slot} is frozen")
         }
         7 => thaw_one(world, nodes),
         8 if slot > 0 && world.is_live(slot) => {
             world.leave(slot);
-            format!("{slot} says goodbye")
+            format!("{slot} leaves")
         }
         9 => {
             let (from, to) = if rng.random() { (0, 1) } else { (1, 0) };
-            world.move_to(slot, 1);
-            world.network.cut(from, to);
-            format!("{slot} moves to side 1; side {to} does not hear side {from}")
+            world.set_group(slot, 1);
+            world.network.block(from, to);
+            format!("{slot} moves to group 1; traffic to group {to} from group {from} is blocked")
         }
         10 => {
             let members: Vec<usize> = (0..nodes).filter(|_| rng.random()).collect();
-            members.iter().for_each(|slot| world.move_to(*slot, 1));
-            world.network.split(0, 1);
-            format!("{members:?} and the others are cut off from each other")
+            members.iter().for_each(|slot| world.set_group(*slot, 1));
+            world.network.partition(0, 1);
+            format!("{members:?} are partitioned from the rest")
         }
         11 => {
-            whole(world, nodes);
-            "the network is whole again".to_owned()
+            heal_partitions(world, nodes);
+            "all partitions heal".to_owned()
         }
         12 if world.is_live(slot) => {
-            let by = rng.random_range(-20..=20) * SECOND as i64;
-            world.jump(slot, by);
-            format!("the clock of {slot} jumps by {} s", by / SECOND as i64)
+            let offset = rng.random_range(-20..=20) * SECOND as i64;
+            world.shift_clock(slot, offset);
+            format!("the clock of {slot} jumps by {} s", offset / SECOND as i64)
         }
         13 => {
             let joiner = nodes + rng.random_range(0..JOINERS);
@@ -112,8 +110,8 @@ fn deed(world: &mut World, nodes: usize, rng: &mut StdRng) -> String {
     }
 }
 
-fn whole(world: &mut World, nodes: usize) {
-    (0..nodes).for_each(|slot| world.move_to(slot, 0));
+fn heal_partitions(world: &mut World, nodes: usize) {
+    (0..nodes).for_each(|slot| world.set_group(slot, 0));
     world.network.heal();
 }
 
@@ -121,16 +119,16 @@ fn thaw_one(world: &mut World, nodes: usize) -> String {
     match (0..nodes).find(|slot| world.is_frozen(*slot)) {
         Some(slot) => {
             world.thaw(slot);
-            world.trust(slot);
-            format!("{slot} runs on")
+            world.mark_healthy(slot);
+            format!("{slot} resumes")
         }
         None => "nothing".to_owned(),
     }
 }
 
-/// Everything works again, and all seeds run.
-fn mend(world: &mut World, nodes: usize) {
-    whole(world, nodes);
+/// Heals partitions, resumes frozen nodes and restarts dead seeds.
+fn clear_faults(world: &mut World, nodes: usize) {
+    heal_partitions(world, nodes);
     while (0..nodes).any(|slot| world.is_frozen(slot)) {
         thaw_one(world, nodes);
     }

@@ -1,12 +1,7 @@
-//! The product's membership and directory on a virtual clock: whole clusters of 3 to 10,000 nodes in one process.
+//! Deterministic discrete-event simulator for membership and discovery, with 3 to 10,000 nodes.
 //!
-//! What runs is `starling_cluster::membership::Driver` and `starling_cluster::discovery::DirectoryCore`, unchanged. What is
-//! simulated is what surrounds them: time, the network between the nodes, their processes and clocks. One seed
-//! decides everything that happens; the same seed gives the same run.
-//!
-//! In reading order: `queue` (what happens next), [`network`](Network) (the fate of a packet), `views` (who lists whom, and whether that is
-//! true), `node` (one process), [`world`](World) (all of it, and what can be done to it), `invariants` (what must hold at any
-//! moment), `scenario` (what is tried and measured), `targets` (what is expected), `report` (the table), `fuzz`.
+//! Runs the production SWIM driver and directory against simulated time, networks and processes.
+//! The same seed reproduces the same run. Start with [`World`] and [`SCENARIOS`].
 
 mod targets;
 mod fuzz;
@@ -23,21 +18,21 @@ mod world;
 mod tests;
 
 pub use targets::TARGETS;
-pub use targets::Row;
+pub use targets::TargetCase;
 pub use fuzz::fuzz;
 pub use invariants::Invariants;
-pub use network::Delay;
+pub use network::LatencyModel;
 pub use network::Network;
-pub use report::HEAD;
+pub use report::TABLE_HEADER;
 pub use report::Summary;
-pub use report::table;
-pub use scenario::Figure;
-pub use scenario::Options;
-pub use scenario::Outcome;
+pub use report::format_table;
+pub use scenario::Measurement;
+pub use scenario::ScenarioOptions;
+pub use scenario::ScenarioOutcome;
 pub use scenario::registry::SCENARIOS;
 pub use scenario::registry::Scenario;
-pub use views::Views;
-pub use world::Setup;
+pub use views::ViewTracker;
+pub use world::WorldConfig;
 pub use world::World;
 pub use time::MS;
 pub use time::Micros;

@@ -1,7 +1,4 @@
-//! What happens to a packet between two nodes: lost, cut off, or delivered, and after how long.
-//!
-//! Called by the world for each datagram and each trip of a virtual TCP exchange. Pure: randomness is one seeded generator
-//! that the world passes in. Bounds: [`SIDES`] groups of nodes, which can be cut off from each other in each direction.
+//! Network model: packet loss, latency and directional partitions between node groups.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -10,32 +7,32 @@ use super::MS;
 use super::Micros;
 
 /// Groups that a node can belong to. Nodes start in group 0.
-pub(super) const SIDES: usize = 8;
+pub(super) const MAX_GROUPS: usize = 8;
 
-/// How long a packet travels.
+/// One-way latency: a uniform base plus occasional queueing delay.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Delay {
-    /// Least.
-    pub least: Micros,
-    /// Most, for packets that meet no queue; all times between are equally likely.
-    pub most: Micros,
-    /// Share of the packets that meet a queue.
-    pub tail_share: f64,
-    /// Most that a queue adds.
+pub struct LatencyModel {
+    /// Minimum base latency.
+    pub min: Micros,
+    /// Maximum base latency.
+    pub max: Micros,
+    /// Fraction of packets that incur queueing delay.
+    pub tail_probability: f64,
+    /// Maximum queueing delay.
     pub tail: Micros,
 }
 
-impl Default for Delay {
-    /// A data centre: 0.2 to 0.8 ms, and one packet in a hundred up to 20 ms.
+impl Default for LatencyModel {
+    /// Data center latency: 0.2 to 0.8 ms, plus up to 20 ms for 1% of packets.
     fn default() -> Self {
-        Self { least: 200, most: 800, tail_share: 0.01, tail: 20 * MS }
+        Self { min: 200, max: 800, tail_probability: 0.01, tail: 20 * MS }
     }
 }
 
-impl Delay {
-    fn draw(&self, rng: &mut StdRng) -> Micros {
-        let base = rng.random_range(self.least..=self.most.max(self.least));
-        if self.tail_share > 0.0 && rng.random::<f64>() < self.tail_share {
+impl LatencyModel {
+    fn sample(&self, rng: &mut StdRng) -> Micros {
+        let base = rng.random_range(self.min..=self.max.max(self.min));
+        if self.tail_probability > 0.0 && rng.random::<f64>() < self.tail_probability {
             return base + rng.random_range(0..=self.tail);
         }
         base
@@ -45,65 +42,65 @@ impl Delay {
 /// The network between all nodes.
 #[derive(Debug)]
 pub struct Network {
-    /// Share of the packets lost, 0 to 1.
+    /// Packet loss rate, 0 to 1.
     pub loss: f64,
-    /// How long the others travel.
-    pub delay: Delay,
-    cut: [[bool; SIDES]; SIDES],
+    /// Latency of delivered packets.
+    pub delay: LatencyModel,
+    blocked: [[bool; MAX_GROUPS]; MAX_GROUPS],
 }
 
 impl Network {
-    pub(super) fn new(loss: f64, delay: Delay) -> Self {
-        Self { loss, delay, cut: [[false; SIDES]; SIDES] }
+    pub(super) fn new(loss: f64, delay: LatencyModel) -> Self {
+        Self { loss, delay, blocked: [[false; MAX_GROUPS]; MAX_GROUPS] }
     }
 
-    /// From now on nothing sent by group `from` arrives at group `to`.
-    pub fn cut(&mut self, from: usize, to: usize) {
-        self.cut[from % SIDES][to % SIDES] = true;
+    /// Drops all traffic from group `from` to group `to`.
+    pub fn block(&mut self, from: usize, to: usize) {
+        self.blocked[from % MAX_GROUPS][to % MAX_GROUPS] = true;
     }
 
-    /// Neither side hears the other.
-    pub fn split(&mut self, one: usize, other: usize) {
-        self.cut(one, other);
-        self.cut(other, one);
+    /// Blocks traffic between two groups in both directions.
+    pub fn partition(&mut self, one: usize, other: usize) {
+        self.block(one, other);
+        self.block(other, one);
     }
 
-    /// All cuts are mended.
+    /// Removes all partitions.
     pub fn heal(&mut self) {
-        self.cut = [[false; SIDES]; SIDES];
+        self.blocked = [[false; MAX_GROUPS]; MAX_GROUPS];
     }
 
     /// Whether packets from group `from` arrive at group `to` at all.
     #[must_use]
-    pub fn open(&self, from: usize, to: usize) -> bool {
-        !self.cut[from % SIDES][to % SIDES]
+    pub fn is_reachable(&self, from: usize, to: usize) -> bool {
+        !self.blocked[from % MAX_GROUPS][to % MAX_GROUPS]
     }
 
-    /// Whether anything is cut.
+    /// Whether there are no partitions.
     #[must_use]
-    pub fn whole(&self) -> bool {
-        self.cut.iter().flatten().all(|cut| !cut)
+    pub fn is_fully_connected(&self) -> bool {
+        self.blocked.iter().flatten().all(|blocked| !blocked)
     }
 
-    /// How long a datagram travels; `None` when it is lost.
-    pub(super) fn datagram(&self, from: usize, to: usize, rng: &mut StdRng) -> Option<Micros> {
-        // Drawn also for packets that are cut off, so that a cut changes nothing about the fate of the others.
+    /// Samples a datagram's latency, or returns `None` if it is dropped.
+    pub(super) fn datagram_latency(&self, from: usize, to: usize, rng: &mut StdRng) -> Option<Micros> {
+        // Sample for blocked packets too, so that a partition does not shift the random sequence.
         let lost = self.loss > 0.0 && rng.random::<f64>() < self.loss;
-        let travel = self.delay.draw(rng);
-        (!lost && self.open(from, to)).then_some(travel)
+        let latency = self.delay.sample(rng);
+        (!lost && self.is_reachable(from, to)).then_some(latency)
     }
 
-    /// How long one trip within a TCP connection takes: what is lost is sent again after 200 ms, 400 ms and so on.
-    /// `None` when that takes longer than `patience`, as it does across a cut.
-    pub(super) fn segment(&self, from: usize, to: usize, patience: Micros, rng: &mut StdRng) -> Option<Micros> {
-        let (mut waited, mut pause) = (0, 200 * MS);
+    /// Samples a TCP segment's latency, retransmitting with exponential backoff from 200 ms.
+    /// Returns `None` on timeout.
+    pub(super) fn segment_latency(&self, from: usize, to: usize, timeout: Micros, rng: &mut StdRng) -> Option<Micros> {
+        let (mut waited, mut backoff) = (0, 200 * MS);
         loop {
-            if let Some(travel) = self.datagram(from, to, rng) {
-                return (waited + travel <= patience).then_some(waited + travel);
+            if let Some(latency) = self.datagram_latency(from, to, rng) {
+                return (waited + latency <= timeout).then_some(waited + latency);
             }
-            waited += pause;
-            pause *= 2;
-            if waited > patience {
+            waited += backoff;
+            backoff *= 2;
+            if waited > timeout {
                 return None;
             }
         }
@@ -117,24 +114,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cuts_have_a_direction_and_heal() {
-        let mut network = Network::new(0.0, Delay::default());
+    fn partitions_are_directional_and_heal() {
+        let mut network = Network::new(0.0, LatencyModel::default());
         let mut rng = StdRng::seed_from_u64(1);
-        network.cut(1, 0);
-        assert_eq!(network.datagram(1, 0, &mut rng), None);
-        assert!(network.datagram(0, 1, &mut rng).is_some_and(|travel| travel <= 21 * MS));
-        assert_eq!(network.segment(1, 0, 10_000 * MS, &mut rng), None);
+        network.block(1, 0);
+        assert_eq!(network.datagram_latency(1, 0, &mut rng), None);
+        assert!(network.datagram_latency(0, 1, &mut rng).is_some_and(|latency| latency <= 21 * MS));
+        assert_eq!(network.segment_latency(1, 0, 10_000 * MS, &mut rng), None);
         network.heal();
-        assert!(network.whole() && network.datagram(1, 0, &mut rng).is_some());
+        assert!(network.is_fully_connected() && network.datagram_latency(1, 0, &mut rng).is_some());
     }
 
     #[test]
-    fn loss_is_what_was_asked_for_and_slows_tcp_only() {
-        let network = Network::new(0.2, Delay::default());
+    fn loss_drops_datagrams_and_delays_tcp() {
+        let network = Network::new(0.2, LatencyModel::default());
         let mut rng = StdRng::seed_from_u64(2);
-        let arrived = (0..10_000).filter(|_| network.datagram(0, 0, &mut rng).is_some()).count();
+        let arrived = (0..10_000).filter(|_| network.datagram_latency(0, 0, &mut rng).is_some()).count();
         assert!((7_800..8_200).contains(&arrived), "{arrived}");
-        let trips: Vec<Micros> = (0..1_000).filter_map(|_| network.segment(0, 0, 60_000 * MS, &mut rng)).collect();
+        let trips: Vec<Micros> = (0..1_000).filter_map(|_| network.segment_latency(0, 0, 60_000 * MS, &mut rng)).collect();
         assert_eq!(trips.len(), 1_000);
         assert!(trips.iter().filter(|trip| **trip > 200 * MS).count() > 100);
     }

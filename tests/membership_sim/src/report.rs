@@ -1,61 +1,58 @@
-//! The table: one line for each figure of a scenario, over all its seeds.
-//!
-//! Called by the command. Pure.
+//! Aggregates measurements across seeds into a Markdown table.
 
-use super::Figure;
-use super::Outcome;
+use super::Measurement;
+use super::ScenarioOutcome;
 
-/// A figure over the runs of one scenario.
+/// One measurement aggregated over the runs of a scenario.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Summary {
-    /// The scenario, with what it was run with.
+    /// Scenario name and parameters.
     pub scenario: String,
-    /// How many seeds.
+    /// Number of runs.
     pub seeds: usize,
-    /// Which figure.
-    pub figure: &'static str,
-    /// Its unit.
+    /// Name of the measurement.
+    pub measurement: &'static str,
+    /// Unit of the values; empty for counts.
     pub unit: &'static str,
-    /// Least, middle and greatest value.
+    /// Minimum, median and maximum.
     pub values: [f64; 3],
-    /// The most it may be.
+    /// Upper bound, if any.
     pub target: Option<f64>,
-    /// Whether the greatest is within the target and no invariant was broken.
+    /// Whether every run met the target without violating an invariant.
     pub ok: bool,
 }
 
-/// One summary for each figure. All outcomes are of one scenario.
 #[must_use]
-pub(super) fn summaries(scenario: &str, outcomes: &[Outcome]) -> Vec<Summary> {
+pub(super) fn summaries(scenario: &str, outcomes: &[ScenarioOutcome]) -> Vec<Summary> {
     let Some(first) = outcomes.first() else { return Vec::new() };
-    let sound = outcomes.iter().all(|outcome| outcome.broken.is_empty());
-    let summary = |(at, figure): (usize, &Figure)| {
-        let mut values: Vec<f64> = outcomes.iter().map(|outcome| outcome.figures[at].value).collect();
+    let no_violations = outcomes.iter().all(|outcome| outcome.violations.is_empty());
+    let summary = |(index, measurement): (usize, &Measurement)| {
+        let mut values: Vec<f64> = outcomes.iter().map(|outcome| outcome.measurements[index].value).collect();
         values.sort_by(f64::total_cmp);
-        let most = values[values.len() - 1];
+        let max = values[values.len() - 1];
         Summary {
             scenario: scenario.to_owned(),
             seeds: outcomes.len(),
-            figure: figure.name,
-            unit: figure.unit,
-            values: [values[0], values[values.len() / 2], most],
-            target: figure.target,
-            ok: sound && figure.target.is_none_or(|target| most <= target),
+            measurement: measurement.name,
+            unit: measurement.unit,
+            values: [values[0], values[values.len() / 2], max],
+            target: measurement.target,
+            ok: no_violations && measurement.target.is_none_or(|target| max <= target),
         }
     };
-    first.figures.iter().enumerate().map(summary).collect()
+    first.measurements.iter().enumerate().map(summary).collect()
 }
 
 impl Summary {
-    /// Summaries of outcomes that are all of one scenario.
+    /// Returns one summary per measurement. All outcomes must come from the same scenario.
     #[must_use]
-    pub fn all(scenario: &str, outcomes: &[Outcome]) -> Vec<Self> {
+    pub fn from_outcomes(scenario: &str, outcomes: &[ScenarioOutcome]) -> Vec<Self> {
         summaries(scenario, outcomes)
     }
 }
 
-/// A value with as many digits as are worth reading.
-fn number(value: f64) -> String {
+/// Formats a value with a precision suited to its magnitude.
+fn format_value(value: f64) -> String {
     match value {
         value if value.is_infinite() => "never".to_owned(),
         value if value > 0.0 && value < 0.1 => format!("{value:.3}"),
@@ -64,17 +61,17 @@ fn number(value: f64) -> String {
     }
 }
 
-/// The first two lines of the table.
-pub const HEAD: &str =
-    "| scenario | seeds | figure | least | median | most | target | ok |\n|---|---|---|---|---|---|---|---|\n";
+/// Header of the Markdown table.
+pub const TABLE_HEADER: &str =
+    "| scenario | seeds | measurement | min | median | max | target | ok |\n|---|---|---|---|---|---|---|---|\n";
 
-/// The lines of a Markdown table, without its [`HEAD`].
+/// Formats the table rows, without [`TABLE_HEADER`].
 #[must_use]
-pub fn table(summaries: &[Summary]) -> String {
+pub fn format_table(summaries: &[Summary]) -> String {
     let mut text = String::new();
     for summary in summaries {
-        let [least, median, most] = summary.values.map(number);
-        let target = summary.target.map_or(String::new(), |target| format!("≤ {}", number(target)));
+        let [min, median, max] = summary.values.map(format_value);
+        let target = summary.target.map_or(String::new(), |target| format!("≤ {}", format_value(target)));
         let ok = match (summary.ok, summary.target) {
             (false, _) => "**no**",
             (true, Some(_)) => "yes",
@@ -82,8 +79,8 @@ pub fn table(summaries: &[Summary]) -> String {
         };
         let unit = if summary.unit.is_empty() { String::new() } else { format!(", {}", summary.unit) };
         text.push_str(&format!(
-            "| {} | {} | {}{unit} | {least} | {median} | {most} | {target} | {ok} |\n",
-            summary.scenario, summary.seeds, summary.figure
+            "| {} | {} | {}{unit} | {min} | {median} | {max} | {target} | {ok} |\n",
+            summary.scenario, summary.seeds, summary.measurement
         ));
     }
     text
@@ -94,19 +91,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_run_decides_and_a_breach_fails_all() {
-        let outcome = |value, broken: &[&str]| Outcome {
-            figures: vec![Figure::at_most("down", value, "s", 4.0), Figure::told("sent", 1_234.5, "B/s")],
-            broken: broken.iter().map(|text| (*text).to_owned()).collect(),
+    fn summary_fails_on_worst_run_or_violation() {
+        let outcome = |value, violations: &[&str]| ScenarioOutcome {
+            measurements: vec![Measurement::at_most("down", value, "s", 4.0), Measurement::informational("sent", 1_234.5, "B/s")],
+            violations: violations.iter().map(|text| (*text).to_owned()).collect(),
             log: Vec::new(),
             time: 0,
             events: 0,
         };
-        let good = Summary::all("kill, 10", &[outcome(3.0, &[]), outcome(1.5, &[]), outcome(2.0, &[])]);
+        let good = Summary::from_outcomes("kill, 10", &[outcome(3.0, &[]), outcome(1.5, &[]), outcome(2.0, &[])]);
         assert_eq!((good[0].values, good[0].ok), ([1.5, 2.0, 3.0], true));
-        assert!(table(&good).contains("| kill, 10 | 3 | down, s | 1.50 | 2 | 3 | ≤ 4 | yes |"), "{}", table(&good));
-        assert!(!Summary::all("kill", &[outcome(f64::INFINITY, &[])])[0].ok);
-        let broken = Summary::all("kill", &[outcome(1.0, &["a node lists itself"])]);
-        assert!(table(&broken).contains("**no**"));
+        assert!(format_table(&good).contains("| kill, 10 | 3 | down, s | 1.50 | 2 | 3 | ≤ 4 | yes |"), "{}", format_table(&good));
+        assert!(!Summary::from_outcomes("kill", &[outcome(f64::INFINITY, &[])])[0].ok);
+        let failed = Summary::from_outcomes("kill", &[outcome(1.0, &["a node lists itself"])]);
+        assert!(format_table(&failed).contains("**no**"));
     }
 }

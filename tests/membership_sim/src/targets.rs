@@ -1,38 +1,37 @@
-//! The targets: which scenarios are run, at which sizes and losses, with how many seeds. What each is held to stands in it.
-//!
-//! Called by the command's `--all` and by tests. Pure: a table.
+//! Matrix of scenarios, cluster sizes and loss rates run by `--all`. Each scenario defines its own
+//! targets.
 
-/// One line of the table.
+/// A scenario and the parameters to run it with.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Row {
-    /// Which scenario.
+pub struct TargetCase {
+    /// Scenario name.
     pub scenario: &'static str,
-    /// Nodes.
+    /// Cluster size.
     pub nodes: usize,
-    /// Share of the datagrams lost.
+    /// Packet loss rate, 0 to 1.
     pub loss: f64,
-    /// It is run with seeds 1 to this one.
+    /// Number of runs, with seeds starting at 1.
     pub seeds: u64,
-    /// Whether a node that dies takes its machine along.
-    pub machines_die: bool,
-    /// Whether it takes many minutes: left out unless asked for.
+    /// Whether connections to dead nodes time out instead of being refused.
+    pub host_failures: bool,
+    /// Whether the case takes many minutes and requires `--long`.
     pub long: bool,
 }
 
-const fn row(scenario: &'static str, nodes: usize, loss: f64, seeds: u64) -> Row {
-    Row { scenario, nodes, loss, seeds, machines_die: false, long: false }
+const fn row(scenario: &'static str, nodes: usize, loss: f64, seeds: u64) -> TargetCase {
+    TargetCase { scenario, nodes, loss, seeds, host_failures: false, long: false }
 }
 
-const fn machine(row: Row) -> Row {
-    Row { machines_die: true, ..row }
+const fn with_host_failures(row: TargetCase) -> TargetCase {
+    TargetCase { host_failures: true, ..row }
 }
 
-const fn long(row: Row) -> Row {
-    Row { long: true, ..row }
+const fn long(row: TargetCase) -> TargetCase {
+    TargetCase { long: true, ..row }
 }
 
-/// All of them.
-pub const TARGETS: &[Row] = &[
+/// Cases run by `--all`.
+pub const TARGETS: &[TargetCase] = &[
     row("start", 10, 0.0, 10),
     row("start", 100, 0.0, 10),
     row("start", 1_000, 0.0, 3),
@@ -40,20 +39,20 @@ pub const TARGETS: &[Row] = &[
     row("join", 10, 0.0, 10),
     row("join", 100, 0.0, 5),
     row("kill", 3, 0.0, 10),
-    machine(row("kill", 3, 0.0, 10)),
+    with_host_failures(row("kill", 3, 0.0, 10)),
     row("kill", 10, 0.0, 10),
-    machine(row("kill", 10, 0.0, 10)),
+    with_host_failures(row("kill", 10, 0.0, 10)),
     row("kill", 10, 0.2, 10),
     row("kill", 100, 0.0, 5),
-    machine(row("kill", 100, 0.0, 5)),
+    with_host_failures(row("kill", 100, 0.0, 5)),
     row("kill", 100, 0.2, 5),
-    machine(row("kill", 100, 0.2, 5)),
+    with_host_failures(row("kill", 100, 0.2, 5)),
     row("kill", 1_000, 0.0, 2),
-    machine(row("kill", 1_000, 0.0, 2)),
+    with_host_failures(row("kill", 1_000, 0.0, 2)),
     row("kill", 1_000, 0.2, 2),
-    machine(row("kill", 1_000, 0.2, 2)),
+    with_host_failures(row("kill", 1_000, 0.2, 2)),
     row("half", 16, 0.0, 10),
-    machine(row("half", 16, 0.0, 10)),
+    with_host_failures(row("half", 16, 0.0, 10)),
     row("restart", 100, 0.0, 5),
     row("leave", 30, 0.0, 10),
     row("split", 6, 0.0, 10),
@@ -65,7 +64,7 @@ pub const TARGETS: &[Row] = &[
     row("clash", 6, 0.0, 10),
     row("clock", 10, 0.0, 10),
     row("slow", 10, 0.0, 10),
-    row("rumour", 100, 0.0, 5),
+    row("broadcast", 100, 0.0, 5),
     row("directory", 500, 0.0, 1),
     row("steady", 10, 0.0, 3),
     row("steady", 100, 0.0, 1),

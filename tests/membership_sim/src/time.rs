@@ -8,7 +8,7 @@ pub const MS: Micros = 1_000;
 /// A second of virtual time.
 pub const SECOND: Micros = 1_000 * MS;
 
-/// As seconds, for people.
+/// Converts virtual time to seconds.
 #[must_use]
 pub fn seconds(time: Micros) -> f64 {
     time as f64 / SECOND as f64

@@ -1,270 +1,267 @@
-//! Who lists whom, in which life, and whether that is true: kept up to date change by change.
+//! Incrementally compares every node's member list with the ground truth.
 //!
-//! Called by the world whenever a node's member list changes, and whenever the truth does. Pure. Nodes are slots, names
-//! and lives are small numbers, so that 10,000 views of 10,000 names fit in 200 MB and a change costs one entry.
+//! Names and incarnations are small integers, so 10,000 views of 10,000 names fit in 200 MB and a
+//! view update is O(1).
 //!
-//! An entry is *right* when it lists the life that the name has in truth, *wrong* when it lists another or a
-//! dead one, and *dropped* when it once listed the true life and does not any more: a false death, believed.
+//! An entry is *correct* if it lists the true incarnation, *incorrect* if it lists another or a
+//! dead one, and *dropped* if it no longer lists a true incarnation that it once did (a false
+//! positive).
 
 use super::Micros;
 
-/// Names are numbered, and a process of a name is its life, from 1; 0 stands for "none".
-pub(super) type Life = u8;
+/// Compact incarnation number, starting at 1. 0 means absent or down.
+pub(super) type SimIncarnation = u8;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
-    listed: Life,
-    /// The latest one ever listed.
-    seen: Life,
+    listed: SimIncarnation,
+    /// Highest incarnation ever listed.
+    max_listed: SimIncarnation,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Class {
-    Right,
-    Wrong,
+enum EntryStatus {
+    Correct,
+    Incorrect,
     Dropped,
     Unknown,
 }
 
 impl Entry {
-    fn class(self, truth: Life) -> Class {
+    fn status(self, truth: SimIncarnation) -> EntryStatus {
         match self.listed {
-            0 if truth != 0 && self.seen == truth => Class::Dropped,
-            0 => Class::Unknown,
-            listed if listed == truth => Class::Right,
-            _ => Class::Wrong,
+            0 if truth != 0 && self.max_listed == truth => EntryStatus::Dropped,
+            0 => EntryStatus::Unknown,
+            listed if listed == truth => EntryStatus::Correct,
+            _ => EntryStatus::Incorrect,
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Row {
+struct NodeView {
     name: usize,
     entries: Vec<Entry>,
-    right: usize,
-    wrong: usize,
-    listed: usize,
-    /// Whether it runs and answers; only then its view counts.
+    num_correct: usize,
+    num_incorrect: usize,
+    num_listed: usize,
+    /// Whether the process is responsive. Only live views count toward convergence.
     live: bool,
-    agrees: bool,
-    apart_since: Micros,
+    is_correct: bool,
+    diverged_since: Micros,
 }
 
-/// What a change of a view means.
+/// Classification of a view update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
-    /// Nothing that needs attention.
-    Plain,
-    /// A life was listed although a later one had been.
+pub(super) enum ViewChange {
+    Normal,
+    /// The view regressed to an older incarnation.
     Stale,
-    /// The true life was listed and is not any more.
+    /// The view dropped a live member.
     Dropped,
 }
 
-/// All views, and the truth.
+/// Every node's view of the membership, and the ground truth.
 #[derive(Debug, Default)]
-pub struct Views {
-    rows: Vec<Row>,
-    truth: Vec<Life>,
+pub struct ViewTracker {
+    views: Vec<NodeView>,
+    truth: Vec<SimIncarnation>,
     known_by: Vec<usize>,
     listed_by: Vec<usize>,
     dropped_by: Vec<usize>,
-    names_live: usize,
-    rows_live: usize,
-    rows_agreeing: usize,
+    num_live_names: usize,
+    num_live_views: usize,
+    num_correct_views: usize,
 }
 
-impl Views {
-    /// A view without entries for a new process of `name` in `slot`, which is live.
-    pub(super) fn open(&mut self, slot: usize, name: usize, now: Micros) {
-        if self.rows.len() <= slot {
-            self.rows.resize_with(slot + 1, Row::default);
+impl ViewTracker {
+    /// Adds an empty view for a new process of `name` in `slot`.
+    pub(super) fn add_view(&mut self, slot: usize, name: usize, now: Micros) {
+        if self.views.len() <= slot {
+            self.views.resize_with(slot + 1, NodeView::default);
         }
-        self.close(slot);
+        self.remove_view(slot);
         if self.truth.len() <= name {
             self.truth.resize(name + 1, 0);
-            for by in [&mut self.known_by, &mut self.listed_by, &mut self.dropped_by] {
-                by.resize(name + 1, 0);
+            for counts in [&mut self.known_by, &mut self.listed_by, &mut self.dropped_by] {
+                counts.resize(name + 1, 0);
             }
         }
-        self.rows[slot] = Row { name, live: true, apart_since: now, ..Row::default() };
-        self.rows_live += 1;
-        self.judge(slot, now);
+        self.views[slot] = NodeView { name, live: true, diverged_since: now, ..NodeView::default() };
+        self.num_live_views += 1;
+        self.update_convergence(slot, now);
     }
 
-    /// The process in `slot` has ended; its view is forgotten.
-    pub(super) fn close(&mut self, slot: usize) {
+    /// Removes the view of an exited process.
+    pub(super) fn remove_view(&mut self, slot: usize) {
         self.pause(slot);
-        let row = std::mem::take(&mut self.rows[slot]);
-        for (name, entry) in row.entries.iter().enumerate() {
-            self.count(name, *entry, -1);
+        let view = std::mem::take(&mut self.views[slot]);
+        for (name, entry) in view.entries.iter().enumerate() {
+            self.adjust_counts(name, *entry, -1);
         }
     }
 
-    /// The process in `slot` does not answer for now; its view stays and does not count.
+    /// Keeps the view of a frozen process but excludes it from convergence.
     pub(super) fn pause(&mut self, slot: usize) {
-        let row = &mut self.rows[slot];
-        self.rows_live -= usize::from(row.live);
-        self.rows_agreeing -= usize::from(row.live && row.agrees);
-        row.live = false;
-        row.agrees = false;
+        let view = &mut self.views[slot];
+        self.num_live_views -= usize::from(view.live);
+        self.num_correct_views -= usize::from(view.live && view.is_correct);
+        view.live = false;
+        view.is_correct = false;
     }
 
-    /// It answers again.
     pub(super) fn resume(&mut self, slot: usize, now: Micros) {
-        if !self.rows[slot].live {
-            self.rows[slot].live = true;
-            self.rows[slot].apart_since = now;
-            self.rows_live += 1;
-            self.judge(slot, now);
+        if !self.views[slot].live {
+            self.views[slot].live = true;
+            self.views[slot].diverged_since = now;
+            self.num_live_views += 1;
+            self.update_convergence(slot, now);
         }
     }
 
-    /// From now on `name` is, in truth, in this life; 0: it is gone.
-    pub(super) fn set_truth(&mut self, name: usize, life: Life, now: Micros) {
+    /// Sets the true incarnation of `name`; 0 means down.
+    pub(super) fn set_truth(&mut self, name: usize, incarnation: SimIncarnation, now: Micros) {
         let before = self.truth[name];
-        if before == life {
+        if before == incarnation {
             return;
         }
         (self.known_by[name], self.dropped_by[name]) = (0, 0);
-        self.names_live = self.names_live + usize::from(life != 0) - usize::from(before != 0);
-        self.truth[name] = life;
-        for slot in 0..self.rows.len() {
-            let row = &mut self.rows[slot];
-            if let Some(entry) = row.entries.get(name) {
-                let (was, is) = (entry.class(before), entry.class(life));
-                row.right = row.right + usize::from(is == Class::Right) - usize::from(was == Class::Right);
-                row.wrong = row.wrong + usize::from(is == Class::Wrong) - usize::from(was == Class::Wrong);
-                self.known_by[name] += usize::from(is == Class::Right);
-                self.dropped_by[name] += usize::from(is == Class::Dropped);
+        self.num_live_names = self.num_live_names + usize::from(incarnation != 0) - usize::from(before != 0);
+        self.truth[name] = incarnation;
+        for slot in 0..self.views.len() {
+            let view = &mut self.views[slot];
+            if let Some(entry) = view.entries.get(name) {
+                let (old_status, new_status) = (entry.status(before), entry.status(incarnation));
+                view.num_correct = view.num_correct + usize::from(new_status == EntryStatus::Correct) - usize::from(old_status == EntryStatus::Correct);
+                view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect) - usize::from(old_status == EntryStatus::Incorrect);
+                self.known_by[name] += usize::from(new_status == EntryStatus::Correct);
+                self.dropped_by[name] += usize::from(new_status == EntryStatus::Dropped);
             }
-            self.judge(slot, now);
+            self.update_convergence(slot, now);
         }
     }
 
-    /// The node in `slot` lists `name` in this life now; 0: not any more.
-    pub(super) fn set_listed(&mut self, slot: usize, name: usize, life: Life, now: Micros) -> Change {
-        let row = &mut self.rows[slot];
-        if row.entries.len() <= name {
-            row.entries.resize((name + 1).max(self.truth.len()), Entry::default());
+    /// Records the incarnation of `name` that `slot` lists; 0 means unlisted.
+    pub(super) fn set_listed(&mut self, slot: usize, name: usize, incarnation: SimIncarnation, now: Micros) -> ViewChange {
+        let view = &mut self.views[slot];
+        if view.entries.len() <= name {
+            view.entries.resize((name + 1).max(self.truth.len()), Entry::default());
         }
-        let before = row.entries[name];
-        if before.listed == life {
-            return Change::Plain;
+        let before = view.entries[name];
+        if before.listed == incarnation {
+            return ViewChange::Normal;
         }
-        let after = Entry { listed: life, seen: before.seen.max(life) };
-        row.entries[name] = after;
-        row.listed = row.listed + usize::from(life != 0) - usize::from(before.listed != 0);
+        let after = Entry { listed: incarnation, max_listed: before.max_listed.max(incarnation) };
+        view.entries[name] = after;
+        view.num_listed = view.num_listed + usize::from(incarnation != 0) - usize::from(before.listed != 0);
         let truth = self.truth[name];
-        let (was, is) = (before.class(truth), after.class(truth));
-        row.right = row.right + usize::from(is == Class::Right) - usize::from(was == Class::Right);
-        row.wrong = row.wrong + usize::from(is == Class::Wrong) - usize::from(was == Class::Wrong);
-        self.count(name, before, -1);
-        self.count(name, after, 1);
-        self.judge(slot, now);
-        match (life != 0 && life < before.seen, is) {
-            (true, _) => Change::Stale,
-            (false, Class::Dropped) => Change::Dropped,
-            _ => Change::Plain,
+        let (old_status, new_status) = (before.status(truth), after.status(truth));
+        view.num_correct = view.num_correct + usize::from(new_status == EntryStatus::Correct) - usize::from(old_status == EntryStatus::Correct);
+        view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect) - usize::from(old_status == EntryStatus::Incorrect);
+        self.adjust_counts(name, before, -1);
+        self.adjust_counts(name, after, 1);
+        self.update_convergence(slot, now);
+        match (incarnation != 0 && incarnation < before.max_listed, new_status) {
+            (true, _) => ViewChange::Stale,
+            (false, EntryStatus::Dropped) => ViewChange::Dropped,
+            _ => ViewChange::Normal,
         }
     }
 
-    fn count(&mut self, name: usize, entry: Entry, by: isize) {
-        let class = entry.class(self.truth[name]);
+    fn adjust_counts(&mut self, name: usize, entry: Entry, delta: isize) {
+        let status = entry.status(self.truth[name]);
         let add = |counter: &mut usize, counts: bool| {
             if counts {
-                *counter = counter.saturating_add_signed(by);
+                *counter = counter.saturating_add_signed(delta);
             }
         };
         add(&mut self.listed_by[name], entry.listed != 0);
-        add(&mut self.known_by[name], class == Class::Right);
-        add(&mut self.dropped_by[name], class == Class::Dropped);
+        add(&mut self.known_by[name], status == EntryStatus::Correct);
+        add(&mut self.dropped_by[name], status == EntryStatus::Dropped);
     }
 
-    /// Whether the view of `slot` is the truth now.
-    fn judge(&mut self, slot: usize, now: Micros) {
-        let row = &mut self.rows[slot];
-        if !row.live {
+    fn update_convergence(&mut self, slot: usize, now: Micros) {
+        let view = &mut self.views[slot];
+        if !view.live {
             return;
         }
-        let others = self.names_live - usize::from(self.truth[row.name] != 0);
-        let agrees = row.wrong == 0 && row.right == others;
-        if agrees == row.agrees {
+        let others = self.num_live_names - usize::from(self.truth[view.name] != 0);
+        let is_correct = view.num_incorrect == 0 && view.num_correct == others;
+        if is_correct == view.is_correct {
             return;
         }
-        row.agrees = agrees;
-        if agrees {
-            self.rows_agreeing += 1;
+        view.is_correct = is_correct;
+        if is_correct {
+            self.num_correct_views += 1;
         } else {
-            self.rows_agreeing -= 1;
-            row.apart_since = now;
+            self.num_correct_views -= 1;
+            view.diverged_since = now;
         }
     }
 
-    /// Whether every live node lists every other live node in its true life, and nobody else.
+    /// Whether every live node lists exactly the other live nodes, in their true incarnations.
     #[must_use]
-    pub fn agreed(&self) -> bool {
-        self.rows_agreeing == self.rows_live
+    pub fn is_converged(&self) -> bool {
+        self.num_correct_views == self.num_live_views
     }
 
-    /// Whether the view of `slot` is the truth.
+    /// Whether the view of `slot` matches the ground truth.
     #[must_use]
-    pub fn agrees(&self, slot: usize) -> bool {
-        self.rows.get(slot).is_some_and(|row| row.agrees)
+    pub fn is_correct(&self, slot: usize) -> bool {
+        self.views.get(slot).is_some_and(|view| view.is_correct)
     }
 
-    /// Names listed by `slot`.
+    /// Number of members that `slot` lists.
     #[must_use]
-    pub fn listed(&self, slot: usize) -> usize {
-        self.rows[slot].listed
+    pub fn num_listed(&self, slot: usize) -> usize {
+        self.views[slot].num_listed
     }
 
-    /// The life in which `slot` lists `name`; 0: not at all.
-    pub(super) fn life(&self, slot: usize, name: usize) -> Life {
-        self.rows[slot].entries.get(name).map_or(0, |entry| entry.listed)
+    /// Returns 0 if `slot` does not list `name`.
+    pub(super) fn listed_incarnation(&self, slot: usize, name: usize) -> SimIncarnation {
+        self.views[slot].entries.get(name).map_or(0, |entry| entry.listed)
     }
 
-    /// The names listed by `slot`.
     pub(super) fn names_listed(&self, slot: usize) -> impl Iterator<Item = usize> + '_ {
-        let entries = self.rows[slot].entries.iter().enumerate();
+        let entries = self.views[slot].entries.iter().enumerate();
         entries.filter(|(_, entry)| entry.listed != 0).map(|(name, _)| name)
     }
 
-    /// How many processes list `name`, in whatever life.
+    /// Number of processes that list any incarnation of `name`.
     #[must_use]
     pub fn listed_by(&self, name: usize) -> usize {
         self.listed_by[name]
     }
 
-    /// How many processes list `name` in its true life.
+    /// Number of processes that list the true incarnation of `name`.
     #[must_use]
     pub fn known_by(&self, name: usize) -> usize {
         self.known_by[name]
     }
 
-    /// How many processes have listed the true life of `name` and do not any more.
+    /// Number of processes that have dropped the true incarnation of `name`.
     #[must_use]
     pub fn dropped_by(&self, name: usize) -> usize {
         self.dropped_by[name]
     }
 
-    /// Live processes.
+    /// Number of live processes.
     #[must_use]
-    pub fn live(&self) -> usize {
-        self.rows_live
+    pub fn num_live(&self) -> usize {
+        self.num_live_views
     }
 
-    /// Live processes whose view has not been the truth since `before` or earlier.
-    pub(super) fn apart_since(&self, before: Micros) -> impl Iterator<Item = usize> + '_ {
-        let rows = self.rows.iter().enumerate();
-        rows.filter(move |(_, row)| row.live && !row.agrees && row.apart_since <= before).map(|(slot, _)| slot)
+    /// Live slots whose view has been incorrect since `before` or earlier.
+    pub(super) fn diverged_since(&self, before: Micros) -> impl Iterator<Item = usize> + '_ {
+        let views = self.views.iter().enumerate();
+        views.filter(move |(_, view)| view.live && !view.is_correct && view.diverged_since <= before).map(|(slot, _)| slot)
     }
 
-    /// The first name about which the view of `slot` errs, and what it lists and what is true: for error messages.
-    pub(super) fn first_error(&self, slot: usize) -> Option<(usize, Life, Life)> {
-        let row = &self.rows[slot];
-        self.truth.iter().enumerate().filter(|(name, _)| *name != row.name).find_map(|(name, truth)| {
-            let listed = row.entries.get(name).map_or(0, |entry| entry.listed);
+    /// Returns the first mismatch in the view of `slot` as `(name, listed, expected)`.
+    pub(super) fn first_mismatch(&self, slot: usize) -> Option<(usize, SimIncarnation, SimIncarnation)> {
+        let view = &self.views[slot];
+        self.truth.iter().enumerate().filter(|(name, _)| *name != view.name).find_map(|(name, truth)| {
+            let listed = view.entries.get(name).map_or(0, |entry| entry.listed);
             (listed != *truth).then_some((name, listed, *truth))
         })
     }
@@ -277,63 +274,62 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_false_death_and_a_stale_life_are_told_from_plain_changes() {
-        let mut views = Views::default();
+    fn classifies_false_positives_and_stale_incarnations() {
+        let mut views = ViewTracker::default();
         for node in 0..2 {
-            views.open(node, node, 0);
+            views.add_view(node, node, 0);
             views.set_truth(node, 1, 0);
         }
-        assert!(!views.agreed());
-        assert_eq!(views.set_listed(0, 1, 1, 5), Change::Plain);
-        assert_eq!(views.set_listed(1, 0, 1, 6), Change::Plain);
-        assert!(views.agreed());
-        assert_eq!(views.set_listed(0, 1, 0, 7), Change::Dropped);
-        assert_eq!((views.dropped_by(1), views.agreed()), (1, false));
-        assert_eq!(views.apart_since(7).collect::<Vec<_>>(), [0]);
-        assert_eq!(views.first_error(0), Some((1, 0, 1)));
+        assert!(!views.is_converged());
+        assert_eq!(views.set_listed(0, 1, 1, 5), ViewChange::Normal);
+        assert_eq!(views.set_listed(1, 0, 1, 6), ViewChange::Normal);
+        assert!(views.is_converged());
+        assert_eq!(views.set_listed(0, 1, 0, 7), ViewChange::Dropped);
+        assert_eq!((views.dropped_by(1), views.is_converged()), (1, false));
+        assert_eq!(views.diverged_since(7).collect::<Vec<_>>(), [0]);
+        assert_eq!(views.first_mismatch(0), Some((1, 0, 1)));
         views.set_truth(1, 2, 8);
         assert_eq!(views.dropped_by(1), 0);
-        assert_eq!(views.set_listed(0, 1, 2, 9), Change::Plain);
-        assert_eq!(views.set_listed(0, 1, 1, 9), Change::Stale);
-        views.close(1);
+        assert_eq!(views.set_listed(0, 1, 2, 9), ViewChange::Normal);
+        assert_eq!(views.set_listed(0, 1, 1, 9), ViewChange::Stale);
+        views.remove_view(1);
         views.set_truth(1, 0, 10);
-        assert_eq!((views.live(), views.agreed()), (1, false));
+        assert_eq!((views.num_live(), views.is_converged()), (1, false));
         views.set_listed(0, 1, 0, 11);
-        assert!(views.agreed());
+        assert!(views.is_converged());
     }
 
     proptest! {
-        /// The counters are what counting everything anew gives.
         #[test]
         fn counters_equal_a_recount(steps in proptest::collection::vec((0..6u8, 0..4usize, 0..4usize, 0..3u8), 1..120)) {
-            let mut views = Views::default();
+            let mut views = ViewTracker::default();
             for node in 0..4 {
-                views.open(node, node, 0);
+                views.add_view(node, node, 0);
                 views.set_truth(node, 1, 0);
             }
-            for (kind, slot, name, life) in steps {
+            for (kind, slot, name, incarnation) in steps {
                 match kind {
-                    0 => views.set_truth(name, life, 1),
+                    0 => views.set_truth(name, incarnation, 1),
                     1 => views.pause(slot),
                     2 => views.resume(slot, 1),
-                    3 if life == 0 => views.open(slot, slot, 1),
-                    _ if slot != name => { views.set_listed(slot, name, life, 1); }
+                    3 if incarnation == 0 => views.add_view(slot, slot, 1),
+                    _ if slot != name => { views.set_listed(slot, name, incarnation, 1); }
                     _ => {}
                 }
                 for name in 0..4 {
-                    let entries = views.rows.iter().filter_map(|row| row.entries.get(name));
-                    let classes: Vec<Class> = entries.map(|entry| entry.class(views.truth[name])).collect();
-                    let count = |class| classes.iter().filter(|is| **is == class).count();
-                    prop_assert_eq!(views.known_by(name), count(Class::Right));
-                    prop_assert_eq!(views.dropped_by(name), count(Class::Dropped));
+                    let entries = views.views.iter().filter_map(|view| view.entries.get(name));
+                    let statuses: Vec<EntryStatus> = entries.map(|entry| entry.status(views.truth[name])).collect();
+                    let count = |status| statuses.iter().filter(|new_status| **new_status == status).count();
+                    prop_assert_eq!(views.known_by(name), count(EntryStatus::Correct));
+                    prop_assert_eq!(views.dropped_by(name), count(EntryStatus::Dropped));
                 }
                 for slot in 0..4 {
-                    let agrees = views.rows[slot].live && views.first_error(slot).is_none();
-                    prop_assert_eq!(views.agrees(slot), agrees);
+                    let is_correct = views.views[slot].live && views.first_mismatch(slot).is_none();
+                    prop_assert_eq!(views.is_correct(slot), is_correct);
                 }
-                let live = (0..4).filter(|slot| views.rows[*slot].live);
-                prop_assert_eq!(views.agreed(), live.clone().all(|slot| views.agrees(slot)));
-                prop_assert_eq!(views.live(), live.count());
+                let live = (0..4).filter(|slot| views.views[*slot].live);
+                prop_assert_eq!(views.is_converged(), live.clone().all(|slot| views.is_correct(slot)));
+                prop_assert_eq!(views.num_live(), live.count());
             }
         }
     }

@@ -1,9 +1,10 @@
-//! A server of another kind, for tests: speaks what vLLM, SGLang, llama.cpp and OpenAI-like servers speak, with faults on command.
+//! A fake inference server with fault injection for the vLLM, SGLang, llama.cpp and OpenAI
+//! protocols.
 //!
-//! It computes nothing: each token follows from the one before, so that an answer that is continued anywhere is the same answer.
-//! Its KV events are those of vLLM: published in ZeroMQ's format, written by hand, with a replay socket. Used by the system tests and
-//! by the engine's own.
-#![allow(dead_code, reason = "each user needs a part of it")]
+//! Each token is a function of the previous one, so a resumed request produces the same output on
+//! any instance. KV events use vLLM's format over a minimal ZeroMQ implementation with a replay
+//! socket.
+#![allow(dead_code, reason = "each test crate uses a subset")]
 
 use std::io;
 use std::net::SocketAddr;
@@ -35,59 +36,54 @@ use tokio::net::TcpStream;
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 
-/// Token ids are below it.
-pub(crate) const SPAN: u64 = 200;
-/// Tokens of its blocks.
-pub(crate) const BLOCK: usize = 16;
+pub(crate) const VOCAB_SIZE: u64 = 200;
+/// Tokens per KV block.
+pub(crate) const BLOCK_SIZE: usize = 16;
 
-/// The token after another one.
-pub(crate) fn next(token: u64) -> u64 {
-    (token * 7 + 3) % SPAN
+pub(crate) fn next_token(token: u64) -> u64 {
+    (token * 7 + 3) % VOCAB_SIZE
 }
 
-/// So many tokens after a prompt.
-pub(crate) fn answer(prompt: &[u64], count: usize) -> Vec<u64> {
-    let first = next(prompt.last().copied().unwrap_or(0));
-    std::iter::successors(Some(first), |token| Some(next(*token))).take(count).collect()
+/// Returns the first `count` tokens that the engine generates for `prompt`.
+pub(crate) fn expected_tokens(prompt: &[u64], count: usize) -> Vec<u64> {
+    let first = next_token(prompt.last().copied().unwrap_or(0));
+    std::iter::successors(Some(first), |token| Some(next_token(*token))).take(count).collect()
 }
 
-/// What is wrong with it.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Wrong {
-    Nothing,
-    /// Every call gets this status.
+pub(crate) enum InjectedFault {
+    None,
+    /// Responds to every generation request with this HTTP status.
     Status(u16),
-    /// The connection breaks after so many tokens.
-    Cut(usize),
-    /// An event after so many tokens is not JSON.
+    /// Drops the connection after this many tokens.
+    Disconnect(usize),
+    /// Sends invalid JSON after this many tokens.
     Malformed(usize),
-    /// Every token is this one.
+    /// Generates only this token.
     Token(u64),
-    /// Silent after so many tokens.
+    /// Hangs after this many tokens.
     Hang(usize),
-    /// The model stops by itself after so many tokens, with this one.
+    /// Stops after this many tokens with the given stop token.
     Stop(usize, u64),
-    /// Not well, as it says itself.
-    Ill,
+    /// Fails the health check.
+    Unhealthy,
 }
 
-/// What it was asked, and how it is.
+/// State shared between the server's tasks and the test.
 #[derive(Debug)]
-pub(crate) struct Shared {
-    wrong: Mutex<Wrong>,
+pub(crate) struct FakeEngineState {
+    fault: Mutex<InjectedFault>,
     calls: Mutex<Vec<(String, Value)>>,
-    /// Between two tokens.
-    pause: Mutex<Duration>,
-    /// Answers under way.
-    pub(crate) open: AtomicUsize,
-    /// Prefixes of prompts whose blocks it has, as hashes.
-    stored: Mutex<Vec<u64>>,
-    messages: Mutex<Vec<Vec<u8>>>,
-    /// How many messages the subscribers miss from now on.
-    pub(crate) lose: AtomicUsize,
-    live: broadcast::Sender<(u64, Vec<u8>)>,
-    /// SGLang repeats the whole answer in each event.
-    pub(crate) repeats: AtomicUsize,
+    token_delay: Mutex<Duration>,
+    pub(crate) active_requests: AtomicUsize,
+    /// Prefix hashes of the cached blocks.
+    cached_hashes: Mutex<Vec<u64>>,
+    replay_log: Mutex<Vec<Vec<u8>>>,
+    /// Number of upcoming KV event messages to withhold from subscribers. They remain replayable.
+    pub(crate) messages_to_drop: AtomicUsize,
+    publisher: broadcast::Sender<(u64, Vec<u8>)>,
+    /// If nonzero, each SGLang event carries the full output so far.
+    pub(crate) cumulative_output: AtomicUsize,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -96,15 +92,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A running server; dropping it kills it, with all its connections.
 #[derive(Debug)]
-pub(crate) struct Foreign {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct FakeEngine {
+    pub(crate) shared: Arc<FakeEngineState>,
     pub(crate) http: SocketAddr,
     pub(crate) events: SocketAddr,
     pub(crate) replay: SocketAddr,
     runtime: Option<tokio::runtime::Runtime>,
 }
 
-impl Drop for Foreign {
+impl Drop for FakeEngine {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -112,32 +108,32 @@ impl Drop for Foreign {
     }
 }
 
-impl Foreign {
-    /// On free ports.
+impl FakeEngine {
+    /// Starts a server on free ports.
     pub(crate) fn start() -> Self {
-        Self::on([free(), free(), free()])
+        Self::from_listeners([bind_free_port(), bind_free_port(), bind_free_port()])
     }
 
-    /// On these ports, which one that is gone had.
-    pub(crate) fn at(ports: [u16; 3]) -> Self {
-        Self::on(ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap()))
+    /// Starts a server on a previous instance's ports to simulate a restart.
+    pub(crate) fn start_on_ports(ports: [u16; 3]) -> Self {
+        Self::from_listeners(ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap()))
     }
 
-    fn on(listeners: [std::net::TcpListener; 3]) -> Self {
+    fn from_listeners(listeners: [std::net::TcpListener; 3]) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let shared = Arc::new(Shared {
-            wrong: Mutex::new(Wrong::Nothing),
+        let shared = Arc::new(FakeEngineState {
+            fault: Mutex::new(InjectedFault::None),
             calls: Mutex::default(),
-            pause: Mutex::default(),
-            open: AtomicUsize::new(0),
-            stored: Mutex::default(),
-            messages: Mutex::default(),
-            lose: AtomicUsize::new(0),
-            live: broadcast::channel(1_024).0,
-            repeats: AtomicUsize::new(1),
+            token_delay: Mutex::default(),
+            active_requests: AtomicUsize::new(0),
+            cached_hashes: Mutex::default(),
+            replay_log: Mutex::default(),
+            messages_to_drop: AtomicUsize::new(0),
+            publisher: broadcast::channel(1_024).0,
+            cumulative_output: AtomicUsize::new(1),
         });
-        let inside = runtime.enter();
-        // The caller may be inside of a runtime, so nothing here waits.
+        let runtime_guard = runtime.enter();
+        // Must not block: the caller may be inside a runtime.
         let [http, events, replay] = listeners.map(|listener| {
             listener.set_nonblocking(true).unwrap();
             TcpListener::from_std(listener).unwrap()
@@ -146,9 +142,9 @@ impl Foreign {
         let app = router().with_state(shared.clone());
         // Dropped with the runtime.
         drop(runtime.spawn(async move { axum::serve(http, app).await }));
-        drop(runtime.spawn(accept(events, shared.clone(), publish)));
-        drop(runtime.spawn(accept(replay, shared.clone(), repeat)));
-        drop(inside);
+        drop(runtime.spawn(accept(events, shared.clone(), serve_subscriber)));
+        drop(runtime.spawn(accept(replay, shared.clone(), serve_replay)));
+        drop(runtime_guard);
         let [http, events, replay] = addresses;
         Self { shared, http, events, replay, runtime: Some(runtime) }
     }
@@ -161,65 +157,63 @@ impl Foreign {
         [self.http, self.events, self.replay].map(|address| address.port())
     }
 
-    pub(crate) fn set(&self, wrong: Wrong) {
-        *lock(&self.shared.wrong) = wrong;
+    pub(crate) fn set_fault(&self, fault: InjectedFault) {
+        *lock(&self.shared.fault) = fault;
     }
 
-    pub(crate) fn pace(&self, pause: Duration) {
-        *lock(&self.shared.pause) = pause;
+    pub(crate) fn set_token_delay(&self, token_delay: Duration) {
+        *lock(&self.shared.token_delay) = token_delay;
     }
 
-    /// Paths and bodies of the calls for answers.
+    /// Returns the path and body of each generation request received.
     pub(crate) fn calls(&self) -> Vec<(String, Value)> {
         lock(&self.shared.calls).clone()
     }
 
-    /// Those who hear what it publishes.
-    pub(crate) fn listeners(&self) -> usize {
-        self.shared.live.receiver_count()
+    /// Returns the number of KV event subscribers.
+    pub(crate) fn subscriber_count(&self) -> usize {
+        self.shared.publisher.receiver_count()
     }
 
-    /// Answers under way.
-    pub(crate) fn open(&self) -> usize {
-        self.shared.open.load(Ordering::SeqCst)
+    pub(crate) fn active_requests(&self) -> usize {
+        self.shared.active_requests.load(Ordering::SeqCst)
     }
 
-    /// Publishes that it forgot everything.
-    pub(crate) fn clear(&self) {
-        lock(&self.shared.stored).clear();
-        self.shared.tell(&json!([["AllBlocksCleared"]]));
+    /// Clears the cache and publishes `AllBlocksCleared`.
+    pub(crate) fn clear_cache(&self) {
+        lock(&self.shared.cached_hashes).clear();
+        self.shared.publish_events(&json!([["AllBlocksCleared"]]));
     }
 }
 
-impl Shared {
+impl FakeEngineState {
     /// Publishes a batch of events.
-    pub(crate) fn tell(&self, events: &Value) {
-        self.tell_bytes(rmp_serde::to_vec(&json!([1.5, events, 0])).unwrap());
+    pub(crate) fn publish_events(&self, events: &Value) {
+        self.publish_bytes(rmp_serde::to_vec(&json!([1.5, events, 0])).unwrap());
     }
 
     /// Publishes a payload.
-    pub(crate) fn tell_bytes(&self, payload: Vec<u8>) {
-        let mut messages = lock(&self.messages);
-        let number = messages.len() as u64;
-        messages.push(payload.clone());
-        let lost = self.lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok();
+    pub(crate) fn publish_bytes(&self, payload: Vec<u8>) {
+        let mut replay_log = lock(&self.replay_log);
+        let sequence = replay_log.len() as u64;
+        replay_log.push(payload.clone());
+        let lost = self.messages_to_drop.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| remaining.checked_sub(1)).is_ok();
         if !lost {
-            // Without a subscriber nobody hears it.
-            self.live.send((number, payload)).ok();
+            self.publisher.send((sequence, payload)).ok();
         }
     }
 
-    /// Stores the blocks of a prompt; how many tokens of it were there.
-    fn store(&self, prompt: &[u64]) -> usize {
-        let mut stored = lock(&self.stored);
+    /// Caches the prompt's blocks and returns the number of tokens that were already cached.
+    fn cache_prompt(&self, prompt: &[u64]) -> usize {
+        let mut cached_hashes = lock(&self.cached_hashes);
         let (mut parent, mut cached) = (None, 0);
-        for (at, block) in prompt.chunks_exact(BLOCK).enumerate() {
-            let hash = fnv(&prompt[..(at + 1) * BLOCK]);
-            if stored.contains(&hash) {
-                cached += BLOCK;
+        for (index, block) in prompt.chunks_exact(BLOCK_SIZE).enumerate() {
+            let hash = fnv(&prompt[..(index + 1) * BLOCK_SIZE]);
+            if cached_hashes.contains(&hash) {
+                cached += BLOCK_SIZE;
             } else {
-                stored.push(hash);
-                self.tell(&json!([["BlockStored", [hash], parent, block, BLOCK, null]]));
+                cached_hashes.push(hash);
+                self.publish_events(&json!([["BlockStored", [hash], parent, block, BLOCK_SIZE, null]]));
             }
             parent = Some(hash);
         }
@@ -227,12 +221,12 @@ impl Shared {
     }
 }
 
-/// A listener on a port that the system gives to nobody who asks for any: one that is gone can have it again.
-fn free() -> std::net::TcpListener {
+/// Binds below the ephemeral range so that the port is still free for a restart.
+fn bind_free_port() -> std::net::TcpListener {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     loop {
-        let turn = NEXT.fetch_add(1, Ordering::SeqCst) + std::process::id() as usize * 61;
-        let port = u16::try_from(20_000 + turn % 12_000).unwrap();
+        let offset = NEXT.fetch_add(1, Ordering::SeqCst) + std::process::id() as usize * 61;
+        let port = u16::try_from(20_000 + offset % 12_000).unwrap();
         if let Ok(listener) = std::net::TcpListener::bind(("127.0.0.1", port)) {
             return listener;
         }
@@ -243,99 +237,98 @@ fn fnv(tokens: &[u64]) -> u64 {
     tokens.iter().fold(0xcbf2_9ce4_8422_2325, |hash, token| (hash ^ token).wrapping_mul(0x0100_0000_01b3))
 }
 
-fn router() -> Router<Arc<Shared>> {
+fn router() -> Router<Arc<FakeEngineState>> {
     let metrics = "vllm:num_requests_running{engine=\"0\"} 0.0\nvllm:num_requests_waiting{engine=\"0\"} 0.0\n\
         vllm:kv_cache_usage_perc{engine=\"0\"} 0.5\nvllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"512\"} 1.0\n";
     Router::new()
         .route("/health", get(health))
         .route("/metrics", get(move || async move { metrics }))
         .route("/v1/models", get(|| async { Json(json!({"data": [{"id": "theirs", "max_model_len": 4_096}]})) }))
-        .route("/v1/completions", post(|state, body| call(state, "/v1/completions", body)))
-        .route("/generate", post(|state, body| call(state, "/generate", body)))
-        .route("/completion", post(|state, body| call(state, "/completion", body)))
+        .route("/v1/completions", post(|state, body| handle_generate(state, "/v1/completions", body)))
+        .route("/generate", post(|state, body| handle_generate(state, "/generate", body)))
+        .route("/completion", post(|state, body| handle_generate(state, "/completion", body)))
 }
 
-async fn health(State(shared): State<Arc<Shared>>) -> StatusCode {
-    if *lock(&shared.wrong) == Wrong::Ill { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }
+async fn health(State(shared): State<Arc<FakeEngineState>>) -> StatusCode {
+    if *lock(&shared.fault) == InjectedFault::Unhealthy { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }
 }
 
-/// How it writes an answer.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Tongue {
+enum Protocol {
     Vllm,
     Sglang,
     LlamaCpp,
     Text,
 }
 
-/// One answer under way.
-struct Run {
-    shared: Arc<Shared>,
-    tongue: Tongue,
+/// State of one streaming response.
+struct Generation {
+    shared: Arc<FakeEngineState>,
+    protocol: Protocol,
     tokens: Vec<u64>,
     logprobs: bool,
     stopped: bool,
-    prompt: usize,
-    cached: usize,
-    said: usize,
-    /// What is still to be sent behind the tokens.
-    rest: Vec<String>,
+    prompt_tokens: usize,
+    cached_tokens: usize,
+    sent_tokens: usize,
+    /// Events to send after the last token, in reverse order.
+    trailers: Vec<String>,
 }
 
-impl Drop for Run {
+impl Drop for Generation {
     fn drop(&mut self) {
-        self.shared.open.fetch_sub(1, Ordering::SeqCst);
+        self.shared.active_requests.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-async fn call(State(shared): State<Arc<Shared>>, path: &'static str, Json(body): Json<Value>) -> Response {
+async fn handle_generate(State(shared): State<Arc<FakeEngineState>>, path: &'static str, Json(body): Json<Value>) -> Response {
     lock(&shared.calls).push((path.to_owned(), body.clone()));
-    let wrong = lock(&shared.wrong).clone();
-    if let Wrong::Status(status) = wrong {
+    let fault = lock(&shared.fault).clone();
+    if let InjectedFault::Status(status) = fault {
         let error = json!({"error": {"message": "as you wished", "type": "test", "code": status}});
         return (StatusCode::from_u16(status).unwrap(), Json(error)).into_response();
     }
-    let (prompt, budget, tongue) = match path {
-        "/generate" => (&body["input_ids"], &body["sampling_params"]["max_new_tokens"], Tongue::Sglang),
-        "/completion" => (&body["prompt"], &body["n_predict"], Tongue::LlamaCpp),
-        _ if body["prompt"].is_string() => (&body["prompt"], &body["max_tokens"], Tongue::Text),
-        _ => (&body["prompt"], &body["max_tokens"], Tongue::Vllm),
+    let (prompt, max_tokens, protocol) = match path {
+        "/generate" => (&body["input_ids"], &body["sampling_params"]["max_new_tokens"], Protocol::Sglang),
+        "/completion" => (&body["prompt"], &body["n_predict"], Protocol::LlamaCpp),
+        _ if body["prompt"].is_string() => (&body["prompt"], &body["max_tokens"], Protocol::Text),
+        _ => (&body["prompt"], &body["max_tokens"], Protocol::Vllm),
     };
     let prompt: Vec<u64> =
         prompt.as_array().map(|ids| ids.iter().filter_map(Value::as_u64).collect()).unwrap_or_default();
-    let mut tokens = answer(&prompt, budget.as_u64().unwrap_or(16) as usize);
+    let mut tokens = expected_tokens(&prompt, max_tokens.as_u64().unwrap_or(16) as usize);
     let mut stopped = false;
-    match wrong {
-        Wrong::Token(odd) => tokens.fill(odd),
-        Wrong::Stop(after, end) if after < tokens.len() => {
+    match fault {
+        InjectedFault::Token(token) => tokens.fill(token),
+        InjectedFault::Stop(after, end) if after < tokens.len() => {
             tokens.truncate(after);
             tokens.push(end);
             stopped = true;
         }
         _ => {}
     }
-    let cached = shared.store(&prompt);
-    shared.open.fetch_add(1, Ordering::SeqCst);
+    let cached_tokens = shared.cache_prompt(&prompt);
+    shared.active_requests.fetch_add(1, Ordering::SeqCst);
     let logprobs = body["logprobs"].is_u64();
-    let prompt = prompt.len();
-    let mut run = Run { shared, tongue, tokens, logprobs, stopped, prompt, cached, said: 0, rest: Vec::new() };
-    run.rest = run.tail();
-    let body = Body::from_stream(stream::unfold(run, step));
+    let prompt_tokens = prompt.len();
+    let mut generation = Generation { shared, protocol, tokens, logprobs, stopped, prompt_tokens, cached_tokens, sent_tokens: 0, trailers: Vec::new() };
+    generation.trailers = generation.trailing_events();
+    let body = Body::from_stream(stream::unfold(generation, next_chunk));
     ([("content-type", "text/event-stream")], body).into_response()
 }
 
-impl Run {
-    /// What comes after the last token, last first.
-    fn tail(&self) -> Vec<String> {
+impl Generation {
+    /// Returns the events that follow the last token, in reverse order.
+    fn trailing_events(&self) -> Vec<String> {
         let done = "data: [DONE]\n\n".to_owned();
-        match self.tongue {
-            Tongue::Vllm => {
+        match self.protocol {
+            Protocol::Vllm => {
                 let usage = json!({
-                    "prompt_tokens": self.prompt, "prompt_tokens_details": {"cached_tokens": self.cached},
+                    "prompt_tokens": self.prompt_tokens, "prompt_tokens_details": {"cached_tokens": self.cached_tokens},
                 });
                 vec![done, format!("data: {}\n\n", json!({"choices": [], "usage": usage}))]
             }
-            Tongue::LlamaCpp => {
+            Protocol::LlamaCpp => {
                 let kind = if self.stopped { "eos" } else { "limit" };
                 let last = json!({
                     "content": "", "tokens": [], "stop": true, "stop_type": kind, "tokens_predicted": self.tokens.len(),
@@ -346,13 +339,13 @@ impl Run {
         }
     }
 
-    fn event(&self, at: usize) -> Value {
-        let (token, last) = (self.tokens[at], at + 1 == self.tokens.len());
+    fn event(&self, index: usize) -> Value {
+        let (token, last) = (self.tokens[index], index + 1 == self.tokens.len());
         let reason = if self.stopped { "stop" } else { "length" };
         let reason = if last { json!(reason) } else { Value::Null };
         let text = if last && self.stopped { String::new() } else { format!(" {token}") };
-        match self.tongue {
-            Tongue::Vllm => {
+        match self.protocol {
+            Protocol::Vllm => {
                 let logprobs = self.logprobs.then(|| {
                     let name = format!("token_id:{token}");
                     json!({"tokens": [&name], "token_logprobs": [-0.5], "top_logprobs": [{"token_id:1": -2.0, name: -0.5}]})
@@ -362,78 +355,78 @@ impl Run {
                 });
                 json!({"id": "cmpl-1", "object": "text_completion", "choices": [choice]})
             }
-            Tongue::Sglang => {
-                let from = if self.shared.repeats.load(Ordering::SeqCst) > 0 { 0 } else { at };
+            Protocol::Sglang => {
+                let from = if self.shared.cumulative_output.load(Ordering::SeqCst) > 0 { 0 } else { index };
                 let reason = match reason.as_str() {
                     None => Value::Null,
                     Some("stop") => json!({"type": "stop", "matched": token}),
                     Some(_) => json!({"type": "length", "length": self.tokens.len()}),
                 };
                 let meta = json!({
-                    "id": "1", "finish_reason": reason, "prompt_tokens": self.prompt, "completion_tokens": at + 1,
-                    "cached_tokens": self.cached,
+                    "id": "1", "finish_reason": reason, "prompt_tokens": self.prompt_tokens, "completion_tokens": index + 1,
+                    "cached_tokens": self.cached_tokens,
                 });
-                json!({"text": text, "output_ids": self.tokens[from..=at], "meta_info": meta})
+                json!({"text": text, "output_ids": self.tokens[from..=index], "meta_info": meta})
             }
-            Tongue::LlamaCpp => json!({
-                "index": 0, "content": text, "tokens": [token], "stop": false, "tokens_predicted": at + 1,
-                "tokens_evaluated": self.prompt, "timings": {"cache_n": self.cached, "prompt_n": self.prompt - self.cached},
+            Protocol::LlamaCpp => json!({
+                "index": 0, "content": text, "tokens": [token], "stop": false, "tokens_predicted": index + 1,
+                "tokens_evaluated": self.prompt_tokens, "timings": {"cache_n": self.cached_tokens, "prompt_n": self.prompt_tokens - self.cached_tokens},
             }),
-            Tongue::Text => json!({"choices": [{"index": 0, "text": " word", "finish_reason": reason}]}),
+            Protocol::Text => json!({"choices": [{"index": 0, "text": " word", "finish_reason": reason}]}),
         }
     }
 }
 
-async fn step(mut run: Run) -> Option<(Result<Bytes, io::Error>, Run)> {
-    let (wrong, pause) = (lock(&run.shared.wrong).clone(), *lock(&run.shared.pause));
-    let (said, cut) = (run.said, |run| Some((Err(io::Error::other("cut")), run)));
-    match wrong {
-        Wrong::Cut(after) if said >= after => return cut(run),
-        Wrong::Hang(after) if said >= after => std::future::pending::<()>().await,
-        Wrong::Malformed(after) if said == after => {
-            run.said += 1;
-            return Some((Ok(Bytes::from_static(b"data: {\"choices\": [\n\n")), run));
+async fn next_chunk(mut generation: Generation) -> Option<(Result<Bytes, io::Error>, Generation)> {
+    let (fault, token_delay) = (lock(&generation.shared.fault).clone(), *lock(&generation.shared.token_delay));
+    let (sent_tokens, disconnect) = (generation.sent_tokens, |generation| Some((Err(io::Error::other("cut")), generation)));
+    match fault {
+        InjectedFault::Disconnect(after) if sent_tokens >= after => return disconnect(generation),
+        InjectedFault::Hang(after) if sent_tokens >= after => std::future::pending::<()>().await,
+        InjectedFault::Malformed(after) if sent_tokens == after => {
+            generation.sent_tokens += 1;
+            return Some((Ok(Bytes::from_static(b"data: {\"choices\": [\n\n")), generation));
         }
         _ => {}
     }
-    if said >= run.tokens.len() {
-        let text = run.rest.pop()?;
-        return Some((Ok(text.into()), run));
+    if sent_tokens >= generation.tokens.len() {
+        let text = generation.trailers.pop()?;
+        return Some((Ok(text.into()), generation));
     }
-    tokio::time::sleep(pause).await;
-    let text = format!("data: {}\n\n", run.event(said));
-    run.said += 1;
-    Some((Ok(text.into()), run))
+    tokio::time::sleep(token_delay).await;
+    let text = format!("data: {}\n\n", generation.event(sent_tokens));
+    generation.sent_tokens += 1;
+    Some((Ok(text.into()), generation))
 }
 
 async fn accept<F: Future<Output = io::Result<()>> + Send + 'static>(
     listener: TcpListener,
-    shared: Arc<Shared>,
-    serve: fn(TcpStream, Arc<Shared>) -> F,
+    shared: Arc<FakeEngineState>,
+    serve: fn(TcpStream, Arc<FakeEngineState>) -> F,
 ) {
-    let mut served = JoinSet::new();
+    let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        served.spawn(serve(stream, shared.clone()));
+        connections.spawn(serve(stream, shared.clone()));
     }
 }
 
-/// Greeting and READY of one side of ZMTP 3.0, both ways.
-async fn shake(stream: &mut TcpStream, kind: &[u8]) -> io::Result<()> {
+/// Exchanges the ZMTP 3.0 greeting and READY command.
+async fn handshake(stream: &mut TcpStream, socket_type: &[u8]) -> io::Result<()> {
     let mut greeting = [0; 64];
     (greeting[0], greeting[9], greeting[10]) = (0xff, 0x7f, 3);
     greeting[12..16].copy_from_slice(b"NULL");
     stream.write_all(&greeting).await?;
     let mut ready = b"\x05READY\x0bSocket-Type\0\0\0".to_vec();
-    ready.push(kind.len() as u8);
-    ready.extend_from_slice(kind);
+    ready.push(socket_type.len() as u8);
+    ready.extend_from_slice(socket_type);
     stream.write_all(&[&[4, ready.len() as u8], &ready[..]].concat()).await?;
-    let mut theirs = [0; 64];
-    stream.read_exact(&mut theirs).await?;
-    frame(stream).await.map(drop)
+    let mut peer_greeting = [0; 64];
+    stream.read_exact(&mut peer_greeting).await?;
+    read_frame(stream).await.map(drop)
 }
 
-/// A short frame: flags and body.
-async fn frame(stream: &mut TcpStream) -> io::Result<(u8, Vec<u8>)> {
+/// Reads a short ZMTP frame and returns its flags and body.
+async fn read_frame(stream: &mut TcpStream) -> io::Result<(u8, Vec<u8>)> {
     let mut head = [0; 2];
     stream.read_exact(&mut head).await?;
     let mut body = vec![0; head[1].into()];
@@ -441,38 +434,38 @@ async fn frame(stream: &mut TcpStream) -> io::Result<(u8, Vec<u8>)> {
     Ok((head[0], body))
 }
 
-fn message(frames: &[&[u8]]) -> Vec<u8> {
+fn encode_message(frames: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for (at, body) in frames.iter().enumerate() {
-        bytes.push(if at + 1 < frames.len() { 3 } else { 2 });
+    for (index, body) in frames.iter().enumerate() {
+        bytes.push(if index + 1 < frames.len() { 3 } else { 2 });
         bytes.extend_from_slice(&(body.len() as u64).to_be_bytes());
         bytes.extend_from_slice(body);
     }
     bytes
 }
 
-async fn publish(mut stream: TcpStream, shared: Arc<Shared>) -> io::Result<()> {
-    shake(&mut stream, b"PUB").await?;
-    let (_, wish) = frame(&mut stream).await?;
-    assert_eq!(wish.first(), Some(&1), "a subscription");
-    let mut live = shared.live.subscribe();
-    while let Ok((number, payload)) = live.recv().await {
-        stream.write_all(&message(&[b"kv-events", &number.to_be_bytes(), &payload])).await?;
+async fn serve_subscriber(mut stream: TcpStream, shared: Arc<FakeEngineState>) -> io::Result<()> {
+    handshake(&mut stream, b"PUB").await?;
+    let (_, subscription) = read_frame(&mut stream).await?;
+    assert_eq!(subscription.first(), Some(&1), "a subscription");
+    let mut receiver = shared.publisher.subscribe();
+    while let Ok((sequence, payload)) = receiver.recv().await {
+        stream.write_all(&encode_message(&[b"kv-events", &sequence.to_be_bytes(), &payload])).await?;
     }
     Ok(())
 }
 
-async fn repeat(mut stream: TcpStream, shared: Arc<Shared>) -> io::Result<()> {
-    shake(&mut stream, b"ROUTER").await?;
+async fn serve_replay(mut stream: TcpStream, shared: Arc<FakeEngineState>) -> io::Result<()> {
+    handshake(&mut stream, b"ROUTER").await?;
     loop {
-        let (flags, empty) = frame(&mut stream).await?;
+        let (flags, empty) = read_frame(&mut stream).await?;
         assert_eq!((flags, empty.len()), (1, 0), "a delimiter comes first");
-        let (_, from) = frame(&mut stream).await?;
+        let (_, from) = read_frame(&mut stream).await?;
         let from = u64::from_be_bytes(from[..].try_into().expect("a number"));
-        let messages = lock(&shared.messages).clone();
-        for (number, payload) in messages.iter().enumerate().skip(usize::try_from(from).unwrap_or(usize::MAX)) {
-            stream.write_all(&message(&[b"", &(number as u64).to_be_bytes(), payload])).await?;
+        let replay_log = lock(&shared.replay_log).clone();
+        for (sequence, payload) in replay_log.iter().enumerate().skip(usize::try_from(from).unwrap_or(usize::MAX)) {
+            stream.write_all(&encode_message(&[b"", &(sequence as u64).to_be_bytes(), payload])).await?;
         }
-        stream.write_all(&message(&[b"", &u64::MAX.to_be_bytes(), b""])).await?;
+        stream.write_all(&encode_message(&[b"", &u64::MAX.to_be_bytes(), b""])).await?;
     }
 }

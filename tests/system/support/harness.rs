@@ -1,4 +1,4 @@
-//! Starts real nodes, talks to them as a client does, and kills them when the test ends.
+//! Process harness: starts nodes, sends client requests and kills the nodes when the test ends.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -14,49 +14,49 @@ use std::time::Instant;
 use futures::StreamExt;
 use serde_json::Value;
 use starling::config::DEFAULT_MODEL;
-use starling_hub::HubFolder;
+use starling_hub::RepoCache;
 use tokio::io::AsyncBufReadExt;
 use tokio::io::BufReader;
 use tokio::process::Child;
 use tokio::process::ChildStdout;
 use tokio::process::Command;
 
-/// Longest wait for any single state, generous because machines are slow; targets are checked by their own figures.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// Default timeout, generous for slow machines. Latency targets are checked separately.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One cluster at a time in this process, so that measured seconds mean something under plain `cargo test` too.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+/// Serializes clusters within a process so that timings are meaningful under plain `cargo test`.
+static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
-/// The program under test.
+/// Returns the path of the binary under test.
 pub(crate) fn binary() -> OsString {
     std::env::var_os("STARLING_TEST_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into())
 }
 
-/// The real model.
-pub(crate) fn model() -> PathBuf {
-    let given = std::env::var_os("STARLING_TEST_MODEL").map(PathBuf::from);
-    let fetched = || {
+/// Returns the path of the real test model.
+pub(crate) fn model_path() -> PathBuf {
+    let configured = std::env::var_os("STARLING_TEST_MODEL").map(PathBuf::from);
+    let cached = || {
         let cache = PathBuf::from(std::env::var_os("HOME")?).join(".cache/huggingface/hub");
-        HubFolder::of(&cache, &DEFAULT_MODEL.parse().ok()?).fetched("main")
+        RepoCache::new(&cache, &DEFAULT_MODEL.parse().ok()?).cached_snapshot("main")
     };
-    given.or_else(fetched).filter(|path| path.exists()).expect("the default model: run `make model`")
+    configured.or_else(cached).filter(|path| path.exists()).expect("the default model: run `make model`")
 }
 
-/// A temporary folder with a key, in which nodes live.
+/// A temporary directory that holds the cluster key and each node's data and log.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     dir: tempfile::TempDir,
-    _one: MutexGuard<'static, ()>,
+    _guard: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
-    /// Makes the folder and the key.
+    /// Creates the directory and the cluster key.
     pub(crate) async fn new() -> Self {
-        let one = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-        let cluster = Self { dir: tempfile::tempdir().unwrap(), _one: one };
-        let key = cluster.key();
-        let made = cluster.run(&["keys", "new", key.to_str().unwrap()]).await;
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = Self { dir: tempfile::tempdir().unwrap(), _guard: guard };
+        let key = cluster.key_path();
+        let keygen = cluster.run(&["keys", "new", key.to_str().unwrap()]).await;
+        assert!(keygen.status.success(), "{}", String::from_utf8_lossy(&keygen.stderr));
         cluster
     }
 
@@ -64,12 +64,12 @@ impl Cluster {
         self.dir.path()
     }
 
-    /// The logs of a test that failed: short, or whole in a folder that stays when `STARLING_TEST_KEEP` is set.
+    /// Prints the tail of each log, and keeps the directory if `STARLING_TEST_KEEP` is set.
     fn show_logs(&mut self) {
         for entry in std::fs::read_dir(self.path()).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.extension().is_some_and(|extension| extension == "log") {
-                eprintln!("--- {}\n{}", path.display(), tail(&path));
+                eprintln!("--- {}\n{}", path.display(), log_tail(&path));
             }
         }
         if std::env::var_os("STARLING_TEST_KEEP").is_some() {
@@ -77,7 +77,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn key(&self) -> PathBuf {
+    pub(crate) fn key_path(&self) -> PathBuf {
         self.path().join("cluster.key")
     }
 
@@ -85,12 +85,12 @@ impl Cluster {
         self.path().join(name)
     }
 
-    /// A command with an environment of its own: nothing of the developer's settings reaches it.
+    /// Builds a command with a clean environment, isolated from the developer's settings.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         self.command_in(None, args)
     }
 
-    /// The same inside a network namespace. `ip` becomes the program, so its process id is the program's.
+    /// `ip netns exec` execs the binary, so the child's PID is the node's even in a namespace.
     fn command_in(&self, namespace: Option<&str>, args: &[&str]) -> Command {
         let mut command = match namespace {
             Some(namespace) => {
@@ -105,92 +105,92 @@ impl Cluster {
         command
     }
 
-    /// Runs a verb to its end.
+    /// Runs a subcommand to completion.
     pub(crate) async fn run(&self, args: &[&str]) -> Output {
         self.run_in(None, args).await
     }
 
-    /// Runs a verb to its end inside a network namespace.
+    /// Runs a subcommand to completion in a network namespace.
     pub(crate) async fn run_in(&self, namespace: Option<&str>, args: &[&str]) -> Output {
         let running = self.command_in(namespace, args).output();
-        tokio::time::timeout(PATIENCE, running).await.expect("the verb ends").expect("it starts")
+        tokio::time::timeout(WAIT_TIMEOUT, running).await.expect("command timed out").expect("failed to spawn starling")
     }
 
-    /// A node with the simulated engine unless `args` say otherwise.
+    /// Runs `starling up` and waits for readiness. The engine defaults to `simulated`.
     pub(crate) async fn up(&self, name: &str, args: &[&str]) -> Node {
-        let mut all = vec!["up", "--bind", "127.0.0.1:0"];
+        let mut full_args = vec!["up", "--bind", "127.0.0.1:0"];
         if !args.contains(&"--http") {
-            all.extend(["--http", "127.0.0.1:0"]);
+            full_args.extend(["--http", "127.0.0.1:0"]);
         }
-        self.start(name, &all, args).await
+        self.start(name, &full_args, args).await
     }
 
-    /// A node that joins the given ones.
+    /// Runs `starling join` and waits for readiness.
     pub(crate) async fn join(&self, name: &str, seeds: &[&str], args: &[&str]) -> Node {
-        let mut all = vec!["join"];
-        all.extend(seeds);
-        self.start(name, &all, args).await
+        let mut full_args = vec!["join"];
+        full_args.extend(seeds);
+        self.start(name, &full_args, args).await
     }
 
     /// Starts a node and does not wait for it.
-    pub(crate) fn launch(&self, name: &str, verb: &[&str], args: &[&str]) -> Launched {
-        self.launch_in(None, name, verb, args)
+    pub(crate) fn launch(&self, name: &str, subcommand: &[&str], args: &[&str]) -> StartingNode {
+        self.launch_in(None, name, subcommand, args)
     }
 
-    /// The same inside a network namespace.
-    pub(crate) fn launch_in(&self, namespace: Option<&str>, name: &str, verb: &[&str], args: &[&str]) -> Launched {
-        let (dir, key) = (self.data_dir(name), self.key());
-        let mut all: Vec<&str> = verb.to_vec();
-        all.extend(["--data-dir", dir.to_str().unwrap()]);
+    /// Like [`Self::launch`], in a network namespace.
+    pub(crate) fn launch_in(&self, namespace: Option<&str>, name: &str, subcommand: &[&str], args: &[&str]) -> StartingNode {
+        let (dir, key) = (self.data_dir(name), self.key_path());
+        let mut full_args: Vec<&str> = subcommand.to_vec();
+        full_args.extend(["--data-dir", dir.to_str().unwrap()]);
         if !args.contains(&"--name") {
-            all.extend(["--name", name]);
+            full_args.extend(["--name", name]);
         }
         if !args.contains(&"--key-file") {
-            all.extend(["--key-file", key.to_str().unwrap()]);
+            full_args.extend(["--key-file", key.to_str().unwrap()]);
         }
         if !args.contains(&"--engine") {
-            all.extend(["--engine", "simulated"]);
+            full_args.extend(["--engine", "simulated"]);
         }
         let level = std::env::var_os("STARLING_TEST_LOG_LEVEL").unwrap_or_else(|| "info".into());
         let level = level.to_str().expect("a log level").to_owned();
         if !args.contains(&"--log-level") {
-            all.extend(["--log-level", &level]);
+            full_args.extend(["--log-level", &level]);
         }
-        all.extend(args);
+        full_args.extend(args);
         let log = self.path().join(format!("{name}.log"));
         let stderr = std::fs::File::options().create(true).append(true).open(&log).unwrap();
         let mut child =
-            self.command_in(namespace, &all).stdout(Stdio::piped()).stderr(stderr).spawn().expect("the program starts");
+            self.command_in(namespace, &full_args).stdout(Stdio::piped()).stderr(stderr).spawn().expect("failed to spawn starling");
         let stdout = BufReader::new(child.stdout.take().unwrap());
-        Launched { child, stdout, log }
+        StartingNode { child, stdout, log }
     }
 
-    async fn start(&self, name: &str, verb: &[&str], args: &[&str]) -> Node {
-        self.launch(name, verb, args).ready().await
+    async fn start(&self, name: &str, subcommand: &[&str], args: &[&str]) -> Node {
+        self.launch(name, subcommand, args).ready().await
     }
 
-    /// Rows of an inspection verb, asked at a node.
-    pub(crate) async fn rows(&self, verb: &str, node: &Node) -> Value {
-        let key = self.key();
-        let out = self.run(&[verb, "--json", "--node", &node.address, "--key-file", key.to_str().unwrap()]).await;
+    /// Runs an inspection subcommand against `node`. Returns its JSON output, or null on failure.
+    pub(crate) async fn inspect(&self, subcommand: &str, node: &Node) -> Value {
+        let key = self.key_path();
+        let out = self.run(&[subcommand, "--json", "--node", &node.address, "--key-file", key.to_str().unwrap()]).await;
         if !out.status.success() {
             return Value::Null;
         }
         serde_json::from_slice(&out.stdout).expect("--json prints JSON")
     }
 
-    /// Whether another node lists any instance of a node.
-    pub(crate) async fn lists(&self, of: &str, seen_by: &Node) -> bool {
-        let rows = self.rows("instances", seen_by).await;
-        rows.as_array().is_none_or(|rows| rows.iter().any(|row| row["node"] == of))
+    /// Returns whether `observer` lists any instance of `node_name`. A failed query counts as true.
+    pub(crate) async fn lists_instances_of(&self, node_name: &str, observer: &Node) -> bool {
+        let rows = self.inspect("instances", observer).await;
+        rows.as_array().is_none_or(|rows| rows.iter().any(|row| row["node"] == node_name))
     }
 
-    /// Serving workers of a node, as another node sees them.
-    pub(crate) async fn serving_workers(&self, of: &str, seen_by: &Node) -> usize {
-        let rows = self.rows("instances", seen_by).await;
+    /// Counts the serving workers of `node_name` as seen by `observer`.
+    pub(crate) async fn serving_workers(&self, node_name: &str, observer: &Node) -> usize {
+        let rows = self.inspect("instances", observer).await;
         let rows = rows.as_array().cloned().unwrap_or_default();
         let serving = |row: &&Value| {
-            row["node"] == of
+            row["node"] == node_name
                 && row["kind"] == "worker"
                 && row["lifecycle"] == "serving"
                 && row["node_state"] == "alive"
@@ -209,26 +209,26 @@ impl Drop for Cluster {
 
 /// A process that may not be ready yet.
 #[derive(Debug)]
-pub(crate) struct Launched {
+pub(crate) struct StartingNode {
     child: Child,
     stdout: BufReader<ChildStdout>,
     log: PathBuf,
 }
 
-impl Launched {
-    /// Waits until it is ready or has ended; in the second case its exit code and the end of its log.
-    pub(crate) async fn outcome(mut self) -> Result<Node, (Option<i32>, String)> {
-        let mut first = String::new();
+impl StartingNode {
+    /// Waits for readiness. If the process exits first, returns its exit code and log tail.
+    pub(crate) async fn try_ready(mut self) -> Result<Node, (Option<i32>, String)> {
+        let mut output = String::new();
         let readable = async {
-            // An empty read is the end of the process.
-            while self.stdout.read_line(&mut first).await.unwrap_or(0) > 0 && !first.contains("ready ") {}
+            // EOF means that the process exited.
+            while self.stdout.read_line(&mut output).await.unwrap_or(0) > 0 && !output.contains("ready ") {}
         };
-        tokio::time::timeout(PATIENCE, readable).await.expect("it is ready or it ends");
-        if let Some(ready) = first.lines().find(|line| line.starts_with("ready ")) {
-            return Ok(self.node(ready));
+        tokio::time::timeout(WAIT_TIMEOUT, readable).await.expect("the node should become ready or exit");
+        if let Some(ready) = output.lines().find(|line| line.starts_with("ready ")) {
+            return Ok(self.into_node(ready));
         }
-        let ended = tokio::time::timeout(PATIENCE, self.child.wait()).await.expect("it ends").unwrap();
-        Err((ended.code(), tail(&self.log)))
+        let exit_status = tokio::time::timeout(WAIT_TIMEOUT, self.child.wait()).await.expect("the process should exit").unwrap();
+        Err((exit_status.code(), log_tail(&self.log)))
     }
 
     /// Waits for the `ready` line.
@@ -238,21 +238,21 @@ impl Launched {
             loop {
                 line.clear();
                 if self.stdout.read_line(&mut line).await.unwrap_or(0) == 0 {
-                    panic!("the node ended before it was ready:\n{}", tail(&self.log));
+                    panic!("node exited before it was ready:\n{}", log_tail(&self.log));
                 }
                 if line.starts_with("ready ") {
                     break line.trim().to_owned();
                 }
             }
         };
-        let Ok(line) = tokio::time::timeout(PATIENCE, wait).await else {
-            panic!("no `ready` line within {PATIENCE:?}:\n{}", tail(&self.log));
+        let Ok(line) = tokio::time::timeout(WAIT_TIMEOUT, wait).await else {
+            panic!("no `ready` line within {WAIT_TIMEOUT:?}:\n{}", log_tail(&self.log));
         };
-        self.node(&line)
+        self.into_node(&line)
     }
 
-    /// The node of a `ready` line.
-    fn node(self, line: &str) -> Node {
+    /// Parses the `ready` line.
+    fn into_node(self, line: &str) -> Node {
         let field = |name: &str| {
             let found = line.split(' ').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
             found.unwrap_or_else(|| panic!("no {name}= in {line}")).to_owned()
@@ -276,7 +276,7 @@ impl Launched {
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) address: String,
-    /// Its HTTP address, `-` without one.
+    /// HTTP address, or `-` if the node has no HTTP server.
     pub(crate) http: String,
     pub(crate) model: String,
     pub(crate) pid: u32,
@@ -297,9 +297,8 @@ impl Node {
         assert!(sent.is_ok_and(|status| status.success()), "kill -{name} {}", self.pid);
     }
 
-    /// The end of its log.
-    pub(crate) fn tail(&self) -> String {
-        tail(&self.log)
+    pub(crate) fn log_tail(&self) -> String {
+        log_tail(&self.log)
     }
 
     /// Sum over all series of a metric whose line contains `filter`.
@@ -322,27 +321,27 @@ impl Node {
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
-    /// One unary chat.
+    /// Sends a unary chat request and returns the status and body.
     pub(crate) async fn chat(&self, body: &Value) -> (u16, Value) {
         post(&self.url("/v1/chat/completions"), body).await
     }
 
-    /// One streamed chat, not read yet.
-    pub(crate) async fn stream(&self, body: &Value) -> Events {
-        stream_from(&self.url("/v1/chat/completions"), body).await
+    /// Starts a streaming chat request.
+    pub(crate) async fn stream(&self, body: &Value) -> SseStream {
+        open_stream(&self.url("/v1/chat/completions"), body).await
     }
 }
 
-/// One streamed chat at an address, not read yet.
-pub(crate) async fn stream_from(url: &str, body: &Value) -> Events {
+/// Posts `body` with streaming enabled and asserts a 200 status.
+pub(crate) async fn open_stream(url: &str, body: &Value) -> SseStream {
     let mut body = body.clone();
     body["stream"] = true.into();
     let response = client().post(url).json(&body).send().await.unwrap();
     assert_eq!(response.status().as_u16(), 200, "{}", response.text().await.unwrap());
-    Events::from(response)
+    SseStream::from(response)
 }
 
-fn tail(log: &Path) -> String {
+fn log_tail(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(40)..].join("\n")
@@ -353,58 +352,56 @@ pub(crate) fn client() -> reqwest::Client {
     reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(Duration::from_secs(120)).build().unwrap()
 }
 
-/// Posts JSON; status and body.
+/// Posts JSON and returns the status and body.
 pub(crate) async fn post(url: &str, body: &Value) -> (u16, Value) {
-    let response = client().post(url).json(body).send().await.expect("the gateway answers");
+    let response = client().post(url).json(body).send().await.expect("the gateway should respond");
     let status = response.status().as_u16();
     let text = response.text().await.expect("a body");
     (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
 }
 
-/// A greedy chat with one user message.
-pub(crate) fn ask(model: &str, text: &str, tokens: u32) -> Value {
+/// Builds a greedy chat request with one user message.
+pub(crate) fn chat_request(model: &str, text: &str, max_tokens: u32) -> Value {
     serde_json::json!({
         "model": model,
         "messages": [{"role": "user", "content": text}],
-        "max_tokens": tokens,
+        "max_tokens": max_tokens,
         "temperature": 0,
     })
 }
 
-/// A chat whose answer is exactly this long, whatever the model would say.
-pub(crate) fn ask_long(model: &str, text: &str, tokens: u32) -> Value {
-    let mut body = ask(model, text, tokens);
+/// Builds a chat request that ignores EOS and so generates exactly `max_tokens` tokens.
+pub(crate) fn fixed_length_request(model: &str, text: &str, max_tokens: u32) -> Value {
+    let mut body = chat_request(model, text, max_tokens);
     body["ignore_eos"] = true.into();
     body
 }
 
-/// The events of a streamed answer.
-pub(crate) struct Events {
+/// The server-sent events of a streaming response.
+pub(crate) struct SseStream {
     bytes: futures::stream::BoxStream<'static, reqwest::Result<bytes::Bytes>>,
     pending: Vec<u8>,
 }
 
-impl From<reqwest::Response> for Events {
+impl From<reqwest::Response> for SseStream {
     fn from(response: reqwest::Response) -> Self {
         Self { bytes: response.bytes_stream().boxed(), pending: Vec::new() }
     }
 }
 
-/// How a stream ended.
+/// The accumulated result of a stream.
 #[derive(Debug, Default, Clone, PartialEq)]
-pub(crate) struct Told {
-    /// All text.
+pub(crate) struct StreamOutput {
     pub(crate) text: String,
     /// `finish_reason` of the first choice.
-    pub(crate) finish: Option<String>,
-    /// The error event.
+    pub(crate) finish_reason: Option<String>,
     pub(crate) error: Option<Value>,
     /// `[DONE]` was seen.
     pub(crate) done: bool,
 }
 
-impl Events {
-    /// The data of the next event; `None` at the end of the body, however it came.
+impl SseStream {
+    /// Returns the next event's data, or `None` on EOF or a transport error.
     pub(crate) async fn next(&mut self) -> Option<String> {
         loop {
             if let Some(end) = self.pending.windows(2).position(|pair| pair == b"\n\n") {
@@ -420,7 +417,7 @@ impl Events {
         }
     }
 
-    /// Reads up to the first text.
+    /// Returns the first non-empty content delta.
     pub(crate) async fn first_text(&mut self) -> String {
         while let Some(data) = self.next().await {
             let event: Value = serde_json::from_str(&data).unwrap_or_default();
@@ -431,39 +428,38 @@ impl Events {
         panic!("the stream ended without text");
     }
 
-    /// Reads to the end.
-    pub(crate) async fn rest(mut self) -> Told {
-        let mut told = Told::default();
+    pub(crate) async fn read_to_end(mut self) -> StreamOutput {
+        let mut output = StreamOutput::default();
         while let Some(data) = self.next().await {
             if data == "[DONE]" {
-                told.done = true;
+                output.done = true;
                 continue;
             }
             let event: Value = serde_json::from_str(&data).expect("events are JSON");
             if event.get("error").is_some() {
-                told.error = Some(event["error"].clone());
+                output.error = Some(event["error"].clone());
             }
-            told.text += event["choices"][0]["delta"]["content"].as_str().unwrap_or_default();
+            output.text += event["choices"][0]["delta"]["content"].as_str().unwrap_or_default();
             if let Some(reason) = event["choices"][0]["finish_reason"].as_str() {
-                told.finish = Some(reason.to_owned());
+                output.finish_reason = Some(reason.to_owned());
             }
         }
-        told
+        output
     }
 }
 
-/// Asks until the answer is yes; how long it took. Fails with `what` after `within`.
-pub(crate) async fn until<F: Future<Output = bool>>(
-    what: &str,
-    within: Duration,
-    mut state: impl FnMut() -> F,
+/// Polls until `condition` holds and returns the elapsed time. Panics after `timeout`.
+pub(crate) async fn wait_until<F: Future<Output = bool>>(
+    description: &str,
+    timeout: Duration,
+    mut condition: impl FnMut() -> F,
 ) -> Duration {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        if state().await {
-            return begun.elapsed();
+        if condition().await {
+            return started.elapsed();
         }
-        assert!(begun.elapsed() < within, "not within {within:?}: {what}");
+        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until {description}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Test support: the process harness, a fake inference server and a virtual network with fault injection.
+//! Test support: the process harness, a fake inference server and a virtual network with fault
+//! injection.
 
 pub(crate) mod fake_engine;
 pub(crate) mod harness;

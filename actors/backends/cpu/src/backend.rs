@@ -1,10 +1,8 @@
-//! The forward pass of a Llama model over a paged cache.
+//! [`Backend`] implementation that runs a Llama model over a paged KV cache.
 //!
-//! A batch is flattened into columns, one per token, and computed in chunks of at most [`CHUNK_TOKENS`], layer by
-//! layer. Each output depends on its own column and its sequence's cache alone, in an order fixed by position,
-//! so logits are equal to the bit for any chunking, batch mix, thread count and block placement.
-//! Called by the engine through [`Backend`]; calls the kernels on the pool. Never: allocates or frees a block.
-//! Bounds: scratch memory for one chunk; logits for the items that ask. If a task panics: the step fails.
+//! A batch is flattened into one column per token and computed in chunks of up to [`CHUNK_TOKENS`].
+//! Reduction order depends only on token position, so logits are bit-identical for any chunking,
+//! batch composition, thread count and block placement. A panic in a compute task fails the step.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -12,79 +10,77 @@ use std::time::Duration;
 
 use crate::thread_pool::ReplaceablePool;
 use crate::llama_config::LlamaConfig;
-use crate::kernels::Columns;
+use crate::kernels::QuantizedActivations;
 use crate::kernels::Kernels;
-use crate::kernels::generic::AttendScratch;
-use crate::kv_cache::BLOCK_TOKENS;
+use crate::kernels::generic::AttentionScratch;
+use crate::kv_cache::KV_BLOCK_SIZE;
 use crate::kv_cache::KvShape;
-use crate::kv_cache::KvStore;
+use crate::kv_cache::KvCache;
 use crate::matmul::MatmulScratch;
-use crate::forward_pass::Pass;
-use crate::forward_pass::Tile;
+use crate::forward_pass::ForwardPass;
+use crate::forward_pass::AttentionTile;
 use crate::weights::Weights;
 use starling_engine::backend::Backend;
 use starling_engine::backend::Batch;
 use starling_engine::backend::BatchItem;
 use starling_engine::backend::BlockSlot;
-use starling_engine::backend::Computed;
+use starling_engine::backend::ForwardOutput;
 use starling_engine::backend::KvMemory;
-use starling_engine::backend::Row;
+use starling_engine::backend::LogitsRow;
 use starling_engine::EngineError;
-use crate::options::Activations;
+use crate::options::ActivationPrecision;
 
-/// Tokens computed together: enough that unpacking weights costs little, few enough to stay in the cache.
+/// Large enough to amortize weight unpacking, small enough to stay in the CPU cache.
 const CHUNK_TOKENS: usize = 256;
 
-/// A loaded model: what all engines of a process share.
+/// State shared by all engines of a loaded model.
 #[derive(Debug)]
 pub(crate) struct Model {
     pub(crate) config: LlamaConfig,
     pub(crate) weights: Weights,
     pub(crate) kernels: Kernels,
     pub(crate) pool: ReplaceablePool,
-    /// How exactly the inputs of products are rounded.
-    pub(crate) activations: Activations,
+    pub(crate) activations: ActivationPrecision,
 }
 
 /// One token of a batch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Column {
-    pub(crate) item: usize,
+pub(crate) struct BatchToken {
+    pub(crate) item_index: usize,
     pub(crate) token: u32,
     pub(crate) position: usize,
     pub(crate) wants_logits: bool,
 }
 
-/// Memory of one thread.
 #[derive(Debug, Default)]
-pub(crate) struct Worker {
-    pub(crate) attend: AttendScratch,
+pub(crate) struct ThreadScratch {
+    pub(crate) attention: AttentionScratch,
     pub(crate) out: Vec<f32>,
 }
 
-/// Memory of one chunk.
+/// Intermediate tensors, reused across chunks.
 #[derive(Debug)]
-pub(crate) struct Buffers {
+pub(crate) struct ChunkBuffers {
     /// Residual stream, `[column][hidden]`.
-    pub(crate) x: Vec<f32>,
+    pub(crate) hidden_states: Vec<f32>,
     /// Queries, keys, values, `[column][q + 2 kv]`.
     pub(crate) qkv: Vec<f32>,
     /// Attention's output, `[column][q]`.
-    pub(crate) attended: Vec<f32>,
+    pub(crate) attention_output: Vec<f32>,
     /// Cosine and sine of each rotary pair, `[column][head_dim]`.
     pub(crate) angles: Vec<f32>,
-    /// Input of the products from `hidden` or `q` wide rows.
-    pub(crate) narrow: Columns,
-    /// Input of the product from `ffn` wide rows.
-    pub(crate) wide: Columns,
-    pub(crate) tiles: Vec<Tile>,
+    /// Quantized matmul input of size `hidden_size` or `q_size`.
+    pub(crate) hidden_input: QuantizedActivations,
+    /// Quantized input of the down projection.
+    pub(crate) ffn_input: QuantizedActivations,
+    pub(crate) tiles: Vec<AttentionTile>,
 }
 
-impl Buffers {
-    fn new(activations: Activations) -> Self {
-        let (narrow, wide) = (Columns::new(activations), Columns::new(activations));
+impl ChunkBuffers {
+    fn new(activations: ActivationPrecision) -> Self {
+        let (hidden_input, ffn_input) = (QuantizedActivations::new(activations), QuantizedActivations::new(activations));
         let floats = Vec::new;
-        Self { x: floats(), qkv: floats(), attended: floats(), angles: floats(), narrow, wide, tiles: Vec::new() }
+        Self { hidden_states: floats(), qkv: floats(), attention_output: floats(), angles: floats(), hidden_input, ffn_input, tiles: Vec::new() }
     }
 }
 
@@ -92,12 +88,12 @@ impl Buffers {
 #[derive(Debug)]
 pub struct CpuBackend {
     model: Arc<Model>,
-    cache: KvStore,
-    buffers: Buffers,
-    workers: Vec<Mutex<Worker>>,
-    products: MatmulScratch,
-    /// Rows of the residual stream whose logits are wanted.
-    finals: Vec<f32>,
+    cache: KvCache,
+    buffers: ChunkBuffers,
+    thread_scratch: Vec<Mutex<ThreadScratch>>,
+    matmul_scratch: MatmulScratch,
+    /// Hidden states of the tokens that need logits.
+    final_hidden_states: Vec<f32>,
     logits: Vec<f32>,
 }
 
@@ -106,76 +102,75 @@ pub(crate) fn step_error(error: impl std::fmt::Display) -> EngineError {
 }
 
 impl CpuBackend {
-    /// A backend with `slots` blocks of cache.
-    pub(crate) fn new(model: Arc<Model>, slots: usize) -> Result<Self, std::io::Error> {
-        let cache = KvStore::new(KvShape::of(&model.config), slots)?;
-        Ok(Self::over(model, cache))
+    pub(crate) fn new(model: Arc<Model>, num_blocks: usize) -> Result<Self, std::io::Error> {
+        let cache = KvCache::new(KvShape::from_config(&model.config), num_blocks)?;
+        Ok(Self::with_cache(model, cache))
     }
 
-    /// A backend that can hold no sequence, for when there is no memory: every step fails.
+    /// Fallback for when KV cache allocation fails. Every step returns an error.
     pub(crate) fn without_cache(model: Arc<Model>) -> Self {
-        let cache = KvStore::empty(KvShape::of(&model.config));
-        Self::over(model, cache)
+        let cache = KvCache::empty(KvShape::from_config(&model.config));
+        Self::with_cache(model, cache)
     }
 
-    fn over(model: Arc<Model>, cache: KvStore) -> Self {
-        let width = model.pool.current().width();
+    fn with_cache(model: Arc<Model>, cache: KvCache) -> Self {
+        let num_threads = model.pool.current().num_threads();
         Self {
             cache,
-            buffers: Buffers::new(model.activations),
-            workers: (0..width).map(|_| Mutex::default()).collect(),
-            products: MatmulScratch::new(width),
-            finals: Vec::new(),
+            buffers: ChunkBuffers::new(model.activations),
+            thread_scratch: (0..num_threads).map(|_| Mutex::default()).collect(),
+            matmul_scratch: MatmulScratch::new(num_threads),
+            final_hidden_states: Vec::new(),
             logits: Vec::new(),
             model,
         }
     }
 
-    /// Refuses what would reach outside the vocabulary or the cache.
-    fn check(&self, item: &BatchItem<'_>) -> Result<(), EngineError> {
+    /// Rejects token IDs, positions and blocks that are out of range.
+    fn validate_item(&self, item: &BatchItem<'_>) -> Result<(), EngineError> {
         let end = item.start + item.tokens.len();
-        if item.tokens.is_empty() || end > item.blocks.len() * BLOCK_TOKENS {
+        if item.tokens.is_empty() || end > item.blocks.len() * KV_BLOCK_SIZE {
             let (tokens, blocks) = (item.tokens.len(), item.blocks.len());
             return Err(step_error(format!("{tokens} tokens from position {} do not fit {blocks} blocks", item.start)));
         }
-        if let Some(token) = item.tokens.iter().find(|token| **token as usize >= self.model.config.vocab) {
+        if let Some(token) = item.tokens.iter().find(|token| **token as usize >= self.model.config.vocab_size) {
             return Err(step_error(format!("token {token} is not in the vocabulary")));
         }
-        if let Some(slot) = item.blocks.iter().find(|slot| slot.0 as usize >= self.cache.slots()) {
-            return Err(step_error(format!("block {} is not in the cache of {}", slot.0, self.cache.slots())));
+        if let Some(slot) = item.blocks.iter().find(|slot| slot.0 as usize >= self.cache.num_blocks()) {
+            return Err(step_error(format!("block {} is out of range for a cache of {} blocks", slot.0, self.cache.num_blocks())));
         }
         Ok(())
     }
 }
 
 impl Backend for CpuBackend {
-    fn forward(&mut self, batch: &Batch<'_>) -> Result<Computed<'_>, EngineError> {
-        batch.items.iter().try_for_each(|item| self.check(item))?;
-        let columns: Vec<Column> = batch.items.iter().enumerate().flat_map(|(i, item)| columns_of(i, item)).collect();
+    fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
+        batch.items.iter().try_for_each(|item| self.validate_item(item))?;
+        let columns: Vec<BatchToken> = batch.items.iter().enumerate().flat_map(|(i, item)| batch_tokens(i, item)).collect();
         let model = &*self.model;
-        let (hidden, vocab) = (model.config.hidden, model.config.vocab);
+        let (hidden, vocab) = (model.config.hidden_size, model.config.vocab_size);
         let pool = model.pool.current();
         let _blocks =
             self.cache.lock(&batch.items).map_err(|error| step_error(format!("failed to lock KV blocks: {error}")))?;
-        let mut pass = Pass { model, turn: pool.turn(), batch, workers: &self.workers, products: &self.products };
-        self.finals.clear();
+        let mut pass = ForwardPass { model, pool: pool.acquire(), batch, thread_scratch: &self.thread_scratch, matmul_scratch: &self.matmul_scratch };
+        self.final_hidden_states.clear();
         for chunk in columns.chunks(CHUNK_TOKENS) {
             // SAFETY: `_blocks` locks the blocks of this batch.
-            unsafe { pass.chunk(chunk, &mut self.buffers, &mut self.cache) }?;
-            for (column, x) in chunk.iter().zip(self.buffers.x.chunks_exact(hidden)) {
+            unsafe { pass.run_chunk(chunk, &mut self.buffers, &mut self.cache) }?;
+            for (column, hidden_states) in chunk.iter().zip(self.buffers.hidden_states.chunks_exact(hidden)) {
                 if column.wants_logits {
-                    self.finals.extend_from_slice(x);
+                    self.final_hidden_states.extend_from_slice(hidden_states);
                 }
             }
         }
-        let wanted = self.finals.len() / hidden;
-        self.logits.resize(wanted * vocab, 0.0);
-        if wanted > 0 {
-            pass.normalized(&self.finals, &model.weights.output_norm, &mut self.buffers.narrow)?;
-            pass.logits(&self.buffers.narrow, &mut self.logits)?;
+        let num_logit_rows = self.final_hidden_states.len() / hidden;
+        self.logits.resize(num_logit_rows * vocab, 0.0);
+        if num_logit_rows > 0 {
+            pass.norm_and_quantize(&self.final_hidden_states, &model.weights.output_norm, &mut self.buffers.hidden_input)?;
+            pass.compute_logits(&self.buffers.hidden_input, &mut self.logits)?;
         }
-        let rows = self.logits.chunks_exact(vocab).map(Row::Dense).collect();
-        Ok(Computed { rows, takes: Duration::ZERO })
+        let rows = self.logits.chunks_exact(vocab).map(LogitsRow::Dense).collect();
+        Ok(ForwardOutput { rows, simulated_time: Duration::ZERO })
     }
 
     fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
@@ -183,7 +178,7 @@ impl Backend for CpuBackend {
     }
 
     fn memory(&self) -> Option<KvMemory> {
-        let block_bytes = KvShape::of(&self.model.config).block_bytes() as u64;
+        let block_bytes = KvShape::from_config(&self.model.config).block_bytes() as u64;
         self.cache.region().map(|region| KvMemory { region: region.clone(), block_bytes })
     }
 
@@ -192,19 +187,19 @@ impl Backend for CpuBackend {
             EngineError::Block(format!(
                 "slot {} of {}: {} bytes, {needed} needed",
                 slot.0,
-                self.cache.slots(),
+                self.cache.num_blocks(),
                 bytes.len()
             ))
         })
     }
 }
 
-fn columns_of<'a>(index: usize, item: &'a BatchItem<'a>) -> impl Iterator<Item = Column> + 'a {
+fn batch_tokens<'a>(index: usize, item: &'a BatchItem<'a>) -> impl Iterator<Item = BatchToken> + 'a {
     let last = item.tokens.len() - 1;
-    item.tokens.iter().enumerate().map(move |(i, token)| Column {
-        item: index,
+    item.tokens.iter().enumerate().map(move |(i, token)| BatchToken {
+        item_index: index,
         token: *token,
         position: item.start + i,
-        wants_logits: item.wants_logits && i == last,
+        wants_logits: item.needs_logits && i == last,
     })
 }

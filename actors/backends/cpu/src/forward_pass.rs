@@ -1,277 +1,280 @@
-//! One chunk of a batch, layer by layer: the phases of the forward pass.
+//! Llama forward pass over one chunk of a batch.
 //!
-//! A phase forks over the pool where it pays and ends before the next begins. Called by the backend, which holds the
-//! memory; calls the kernels and the products. Never: keeps anything between two chunks.
+//! Each phase is a fork-join job on the thread pool. The backend owns all buffers.
 
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
-use crate::thread_pool::Turn;
-use crate::backend::Buffers;
-use crate::backend::Column;
+use crate::thread_pool::PoolGuard;
+use crate::backend::ChunkBuffers;
+use crate::backend::BatchToken;
 use crate::backend::Model;
-use crate::backend::Worker;
+use crate::backend::ThreadScratch;
 use crate::backend::step_error;
-use crate::kernels::Columns;
-use crate::kernels::ColumnsOut;
-use crate::kernels::generic::Attend;
-use crate::kv_cache::BLOCK_TOKENS;
-use crate::kv_cache::KvStore;
-use crate::matmul::GATE_UNIT;
+use crate::kernels::QuantizedActivations;
+use crate::kernels::ActivationWriter;
+use crate::kernels::generic::AttentionTask;
+use crate::kv_cache::KV_BLOCK_SIZE;
+use crate::kv_cache::KvCache;
+use crate::matmul::GATE_UP_PANELS;
 use crate::matmul::MatmulScratch;
-use crate::matmul::Product;
-use crate::matmul::Rows;
-use crate::quantization::BLOCK;
-use crate::repack::Matrix;
+use crate::matmul::Matmul;
+use crate::matmul::RowWriter;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::PackedMatrix;
 use crate::repack::PANEL_ROWS;
-use crate::weights::Layer;
+use crate::weights::LayerWeights;
 use starling_engine::backend::Batch;
 use starling_engine::EngineError;
 
 /// Query rows of one attention task.
-const ATTEND_ROWS: usize = 24;
-/// Below this many columns a loop over columns is not worth waking a thread for.
-const COLUMNS_PARALLEL: usize = 8;
-/// Values of a row that are normed on the stack together.
-const NORM_PIECE: usize = 8 * BLOCK;
+const ATTENTION_TILE_ROWS: usize = 24;
+/// Smaller loops run on the calling thread because waking the pool costs more.
+const MIN_PARALLEL_COLUMNS: usize = 8;
+/// Size of the stack buffer for normalized values.
+const NORM_CHUNK_SIZE: usize = 8 * QUANT_BLOCK;
 
 /// Consecutive tokens of one sequence that attend together.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Tile {
-    first: usize,
-    tokens: usize,
-    item: usize,
-    start: usize,
+pub(crate) struct AttentionTile {
+    first_column: usize,
+    num_tokens: usize,
+    item_index: usize,
+    start_position: usize,
 }
 
-/// What every phase of a chunk needs.
-pub(crate) struct Pass<'a> {
+pub(crate) struct ForwardPass<'a> {
     pub(crate) model: &'a Model,
-    pub(crate) turn: Turn<'a>,
+    pub(crate) pool: PoolGuard<'a>,
     pub(crate) batch: &'a Batch<'a>,
-    pub(crate) workers: &'a [Mutex<Worker>],
-    pub(crate) products: &'a MatmulScratch,
+    pub(crate) thread_scratch: &'a [Mutex<ThreadScratch>],
+    pub(crate) matmul_scratch: &'a MatmulScratch,
 }
 
-/// Cuts a chunk into runs of one sequence, at most `most` tokens each.
-fn tiles(chunk: &[Column], most: usize, out: &mut Vec<Tile>) {
+/// Splits a chunk into single-sequence tiles of at most `max_tokens`.
+fn split_into_tiles(chunk: &[BatchToken], max_tokens: usize, out: &mut Vec<AttentionTile>) {
     out.clear();
     for (index, column) in chunk.iter().enumerate() {
         match out.last_mut() {
-            Some(tile) if tile.item == column.item && tile.tokens < most => tile.tokens += 1,
-            _ => out.push(Tile { first: index, tokens: 1, item: column.item, start: column.position }),
+            Some(tile) if tile.item_index == column.item_index && tile.num_tokens < max_tokens => tile.num_tokens += 1,
+            _ => out.push(AttentionTile { first_column: index, num_tokens: 1, item_index: column.item_index, start_position: column.position }),
         }
     }
 }
 
 /// Runs `f` for each column, on several threads when there are enough of them.
-fn each_column(turn: &mut Turn<'_>, count: usize, f: &(dyn Fn(usize) + Sync)) -> Result<(), EngineError> {
-    if count < COLUMNS_PARALLEL || turn.width() == 1 {
+fn for_each_column(pool: &mut PoolGuard<'_>, count: usize, f: &(dyn Fn(usize) + Sync)) -> Result<(), EngineError> {
+    if count < MIN_PARALLEL_COLUMNS || pool.num_threads() == 1 {
         (0..count).for_each(f);
         return Ok(());
     }
-    let share = count.div_ceil(turn.width() * 4);
-    let run = |_: usize, task: usize| (task * share..((task + 1) * share).min(count)).for_each(f);
-    turn.run(count.div_ceil(share), &run).map_err(step_error)
+    let columns_per_task = count.div_ceil(pool.num_threads() * 4);
+    let run = |_: usize, task: usize| (task * columns_per_task..((task + 1) * columns_per_task).min(count)).for_each(f);
+    pool.run(count.div_ceil(columns_per_task), &run).map_err(step_error)
 }
 
-impl<'a> Pass<'a> {
-    /// Computes one chunk: keys and values into the cache, the residual stream into `buffers.x`.
+impl<'a> ForwardPass<'a> {
+    /// Runs all layers on one chunk, updating the KV cache and `buffers.hidden_states`.
     ///
     /// # Safety
-    /// The caller holds [`KvStore::lock`] for the batch.
-    pub(crate) unsafe fn chunk(
+    /// The caller holds [`KvCache::lock`] for the batch.
+    pub(crate) unsafe fn run_chunk(
         &mut self,
-        chunk: &[Column],
-        buffers: &mut Buffers,
-        cache: &mut KvStore,
+        chunk: &[BatchToken],
+        buffers: &mut ChunkBuffers,
+        cache: &mut KvCache,
     ) -> Result<(), EngineError> {
         let config = &self.model.config;
         let count = chunk.len();
-        buffers.x.resize(count * config.hidden, 0.0);
-        buffers.qkv.resize(count * (config.q_width() + 2 * config.kv_width()), 0.0);
-        buffers.attended.resize(count * config.q_width(), 0.0);
+        buffers.hidden_states.resize(count * config.hidden_size, 0.0);
+        buffers.qkv.resize(count * (config.q_size() + 2 * config.kv_size()), 0.0);
+        buffers.attention_output.resize(count * config.q_size(), 0.0);
         buffers.angles.clear();
         for column in chunk {
-            for angle in &config.rotary {
+            for angle in &config.rope_inv_freq {
                 let (sine, cosine) = (column.position as f64 * angle).sin_cos();
                 buffers.angles.extend([cosine as f32, sine as f32]);
             }
         }
-        tiles(chunk, (ATTEND_ROWS / config.group()).max(1), &mut buffers.tiles);
-        self.embed(chunk, &mut buffers.x)?;
-        let logits_here = chunk.iter().any(|column| column.wants_logits);
+        split_into_tiles(chunk, (ATTENTION_TILE_ROWS / config.num_queries_per_kv()).max(1), &mut buffers.tiles);
+        self.embed(chunk, &mut buffers.hidden_states)?;
+        let needs_logits = chunk.iter().any(|column| column.wants_logits);
         for (index, layer) in self.model.weights.layers.iter().enumerate() {
-            self.attention_inputs(index, layer, chunk, buffers, cache)?;
-            if index + 1 == config.layers && !logits_here {
-                // The last layer's output is for logits alone, and nobody wants them.
+            self.project_qkv(index, layer, chunk, buffers, cache)?;
+            if index + 1 == config.num_layers && !needs_logits {
+                // The last layer's output is needed only for logits.
                 return Ok(());
             }
             self.attention(index, buffers, cache)?;
-            self.quantized(&buffers.attended, config.q_width(), &mut buffers.narrow)?;
-            self.add_product(&layer.attention_out, &buffers.narrow, &mut buffers.x)?;
-            self.normalized(&buffers.x, &layer.ffn_norm, &mut buffers.narrow)?;
-            self.gated(layer, &buffers.narrow, &mut buffers.wide)?;
-            self.add_product(&layer.down, &buffers.wide, &mut buffers.x)?;
+            self.quantize_rows(&buffers.attention_output, config.q_size(), &mut buffers.hidden_input)?;
+            self.matmul_add(&layer.attention_out, &buffers.hidden_input, &mut buffers.hidden_states)?;
+            self.norm_and_quantize(&buffers.hidden_states, &layer.ffn_norm, &mut buffers.hidden_input)?;
+            self.swiglu(layer, &buffers.hidden_input, &mut buffers.ffn_input)?;
+            self.matmul_add(&layer.down, &buffers.ffn_input, &mut buffers.hidden_states)?;
         }
         Ok(())
     }
 
-    fn embed(&mut self, chunk: &[Column], x: &mut [f32]) -> Result<(), EngineError> {
-        let (weights, hidden) = (&self.model.weights, self.model.config.hidden);
-        let rows = Rows::new(x, hidden);
-        each_column(&mut self.turn, chunk.len(), &|column| {
+    fn embed(&mut self, chunk: &[BatchToken], x: &mut [f32]) -> Result<(), EngineError> {
+        let (weights, hidden) = (&self.model.weights, self.model.config.hidden_size);
+        let rows = RowWriter::new(x, hidden);
+        for_each_column(&mut self.pool, chunk.len(), &|column| {
             // SAFETY: each column is written by one task.
-            let out = unsafe { rows.part(column, 0, hidden) };
-            weights.arena.row(&weights.embedding, chunk[column].token as usize, out);
+            let out = unsafe { rows.slice_mut(column, 0, hidden) };
+            weights.arena.dequantize_row(&weights.embedding, chunk[column].token as usize, out);
         })
     }
 
     /// Quantizes each row of `rows`, `width` wide, into a column.
-    fn quantized(&mut self, rows: &[f32], width: usize, out: &mut Columns) -> Result<(), EngineError> {
-        out.resize(rows.len() / width, width / BLOCK);
-        let columns = ColumnsOut::new(out);
-        each_column(&mut self.turn, out.count, &|column| {
-            // SAFETY: each column is written by one task, and `out` is borrowed until they are done.
+    fn quantize_rows(&mut self, rows: &[f32], width: usize, out: &mut QuantizedActivations) -> Result<(), EngineError> {
+        out.resize(rows.len() / width, width / QUANT_BLOCK);
+        let columns = ActivationWriter::new(out);
+        for_each_column(&mut self.pool, out.num_columns, &|column| {
+            // SAFETY: each column is written by one task, and `out` is borrowed until they are
+            // done.
             unsafe { self.model.kernels.quantize(&rows[column * width..][..width], &columns, 0, column) }
         })
     }
 
-    /// Norms each row of `x` and quantizes it into a column.
-    pub(crate) fn normalized(&mut self, x: &[f32], weight: &[f32], out: &mut Columns) -> Result<(), EngineError> {
-        let (kernels, hidden) = (&self.model.kernels, self.model.config.hidden);
-        out.resize(x.len() / hidden, hidden / BLOCK);
-        let columns = ColumnsOut::new(out);
-        // Rows are normed in pieces that live on the stack; the sum needs the whole row first.
-        each_column(&mut self.turn, out.count, &|column| {
-            let scale = kernels.norm_scale(&x[column * hidden..][..hidden], self.model.config.epsilon);
-            let pieces = x[column * hidden..][..hidden].chunks(NORM_PIECE).zip(weight.chunks(NORM_PIECE));
+    /// Applies RMSNorm to each row of `x` and quantizes it into a column.
+    pub(crate) fn norm_and_quantize(&mut self, x: &[f32], weight: &[f32], out: &mut QuantizedActivations) -> Result<(), EngineError> {
+        let (kernels, hidden) = (&self.model.kernels, self.model.config.hidden_size);
+        out.resize(x.len() / hidden, hidden / QUANT_BLOCK);
+        let columns = ActivationWriter::new(out);
+        // The scale needs the whole row. Scaling then proceeds in stack-sized chunks.
+        for_each_column(&mut self.pool, out.num_columns, &|column| {
+            let scale = kernels.norm_scale(&x[column * hidden..][..hidden], self.model.config.rms_norm_eps);
+            let pieces = x[column * hidden..][..hidden].chunks(NORM_CHUNK_SIZE).zip(weight.chunks(NORM_CHUNK_SIZE));
             for (index, (x, weight)) in pieces.enumerate() {
-                let mut piece = [0.0f32; NORM_PIECE];
+                let mut piece = [0.0f32; NORM_CHUNK_SIZE];
                 let piece = &mut piece[..x.len()];
-                kernels.scaled(x, weight, scale, piece);
-                // SAFETY: each column is written by one task, and `out` is borrowed until they are done.
-                unsafe { kernels.quantize(piece, &columns, index * (NORM_PIECE / BLOCK), column) };
+                kernels.apply_norm(x, weight, scale, piece);
+                // SAFETY: each column is written by one task, and `out` is borrowed until they are
+                // done.
+                unsafe { kernels.quantize(piece, &columns, index * (NORM_CHUNK_SIZE / QUANT_BLOCK), column) };
             }
         })
     }
 
-    /// Queries, keys and values of a chunk, rotated; keys and values into the cache.
-    fn attention_inputs(
+    /// Computes the QKV projection, applies RoPE and writes keys and values to the cache.
+    fn project_qkv(
         &mut self,
         index: usize,
-        layer: &Layer,
-        chunk: &[Column],
-        buffers: &mut Buffers,
-        cache: &mut KvStore,
+        layer: &LayerWeights,
+        chunk: &[BatchToken],
+        buffers: &mut ChunkBuffers,
+        cache: &mut KvCache,
     ) -> Result<(), EngineError> {
         let config = &self.model.config;
-        self.normalized(&buffers.x, &layer.attention_norm, &mut buffers.narrow)?;
-        let (q, kv, dim) = (config.q_width(), config.kv_width(), config.head_dim);
+        self.norm_and_quantize(&buffers.hidden_states, &layer.attention_norm, &mut buffers.hidden_input)?;
+        let (q, kv, dim) = (config.q_size(), config.kv_size(), config.head_dim);
         let width = q + 2 * kv;
-        let rows = Rows::new(&mut buffers.qkv, width);
-        self.product(&layer.qkv, &buffers.narrow).run(&mut self.turn, 1, &|panel, first, acc| {
+        let rows = RowWriter::new(&mut buffers.qkv, width);
+        self.matmul(&layer.qkv, &buffers.hidden_input).run(&mut self.pool, 1, &|panel, first_column, acc| {
             for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
-                // SAFETY: each panel and tile of columns is one task's.
-                unsafe { rows.part(first + column, panel * PANEL_ROWS, PANEL_ROWS) }.copy_from_slice(acc);
+                // SAFETY: each (panel, column tile) pair is written by one task.
+                unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS) }.copy_from_slice(acc);
             }
         })?;
         let writer = cache.writer();
-        each_column(&mut self.turn, chunk.len(), &|column| {
-            let place = chunk[column];
-            // SAFETY: each column is one task's.
-            let row = unsafe { rows.part(column, 0, width) };
+        for_each_column(&mut self.pool, chunk.len(), &|column| {
+            let token = chunk[column];
+            // SAFETY: each column is accessed by one task.
+            let row = unsafe { rows.slice_mut(column, 0, width) };
             let (rotated, value) = row.split_at_mut(q + kv);
-            self.model.kernels.rotate(rotated, &buffers.angles[column * dim..][..dim], dim);
-            let slot = self.batch.items[place.item].blocks[place.position / BLOCK_TOKENS];
-            // SAFETY: each token is one task's, and the lock rejects two items that write the same block.
-            unsafe { writer.put(slot, index, place.position % BLOCK_TOKENS, &rotated[q..], value) };
+            self.model.kernels.apply_rope(rotated, &buffers.angles[column * dim..][..dim], dim);
+            let slot = self.batch.items[token.item_index].blocks[token.position / KV_BLOCK_SIZE];
+            // SAFETY: each token is written by one task, and the lock rejects two items that write
+            // the same block.
+            unsafe { writer.write_token(slot, index, token.position % KV_BLOCK_SIZE, &rotated[q..], value) };
         })
     }
 
-    fn attention(&mut self, index: usize, buffers: &mut Buffers, cache: &KvStore) -> Result<(), EngineError> {
+    fn attention(&mut self, index: usize, buffers: &mut ChunkBuffers, cache: &KvCache) -> Result<(), EngineError> {
         let config = &self.model.config;
-        let (kv_heads, group, dim) = (config.kv_heads, config.group(), config.head_dim);
-        let stride = config.q_width() + 2 * config.kv_width();
-        let width = group * dim;
-        let rows = Rows::new(&mut buffers.attended, config.q_width());
+        let (kv_heads, group_size, dim) = (config.num_kv_heads, config.num_queries_per_kv(), config.head_dim);
+        let stride = config.q_size() + 2 * config.kv_size();
+        let width = group_size * dim;
+        let rows = RowWriter::new(&mut buffers.attention_output, config.q_size());
         let (qkv, tiles) = (&buffers.qkv, &buffers.tiles);
         let task = |worker: usize, task: usize| {
-            // Late tiles see the most keys: they start first.
+            // Later tiles attend to the most keys, so they are scheduled first.
             let (tile, head) = (tiles[tiles.len() - 1 - task / kv_heads], task % kv_heads);
-            let blocks = self.batch.items[tile.item].blocks;
-            // SAFETY: the caller of `chunk` has locked the batch's blocks, and this phase writes none.
+            let blocks = self.batch.items[tile.item_index].blocks;
+            // SAFETY: the caller of `run_chunk` has locked the batch's blocks, and this phase
+            // writes none.
             let block = |i: usize| unsafe { cache.head(blocks[i], index, head) };
-            let mut worker = self.workers[worker].lock().unwrap_or_else(PoisonError::into_inner);
-            let Worker { attend, out } = &mut *worker;
-            out.resize(tile.tokens * width, 0.0);
-            let queries = &qkv[tile.first * stride + head * width..];
-            let input = Attend { queries, stride, tokens: tile.tokens, start: tile.start, group, dim, block: &block };
-            self.model.kernels.attend(&input, attend, out);
+            let mut worker = self.thread_scratch[worker].lock().unwrap_or_else(PoisonError::into_inner);
+            let ThreadScratch { attention, out } = &mut *worker;
+            out.resize(tile.num_tokens * width, 0.0);
+            let queries = &qkv[tile.first_column * stride + head * width..];
+            let input = AttentionTask { queries, stride, num_tokens: tile.num_tokens, start_position: tile.start_position, group_size, dim, block: &block };
+            self.model.kernels.attention(&input, attention, out);
             for (token, out) in out.chunks_exact(width).enumerate() {
-                // SAFETY: each tile and head is one task's.
-                unsafe { rows.part(tile.first + token, head * width, width) }.copy_from_slice(out);
+                // SAFETY: each (tile, head) pair is written by one task.
+                unsafe { rows.slice_mut(tile.first_column + token, head * width, width) }.copy_from_slice(out);
             }
         };
-        self.turn.run(tiles.len() * kv_heads, &task).map_err(step_error)
+        self.pool.run(tiles.len() * kv_heads, &task).map_err(step_error)
     }
 
-    fn product<'b>(&self, matrix: &'b Matrix, columns: &'b Columns) -> Product<'b>
+    fn matmul<'b>(&self, matrix: &'b PackedMatrix, columns: &'b QuantizedActivations) -> Matmul<'b>
     where
         'a: 'b,
     {
-        Product {
+        Matmul {
             kernels: &self.model.kernels,
             arena: &self.model.weights.arena,
             matrix,
             columns,
-            scratch: self.products,
+            scratch: self.matmul_scratch,
         }
     }
 
     /// `x += matrix · columns`.
-    fn add_product(&mut self, matrix: &Matrix, columns: &Columns, x: &mut [f32]) -> Result<(), EngineError> {
-        let rows = Rows::new(x, matrix.rows);
-        self.product(matrix, columns).run(&mut self.turn, 1, &|panel, first, acc| {
+    fn matmul_add(&mut self, matrix: &PackedMatrix, columns: &QuantizedActivations, x: &mut [f32]) -> Result<(), EngineError> {
+        let rows = RowWriter::new(x, matrix.rows);
+        self.matmul(matrix, columns).run(&mut self.pool, 1, &|panel, first_column, acc| {
             for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
-                // SAFETY: each panel and tile of columns is one task's.
-                let out = unsafe { rows.part(first + column, panel * PANEL_ROWS, PANEL_ROWS) };
+                // SAFETY: each (panel, column tile) pair is written by one task.
+                let out = unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS) };
                 out.iter_mut().zip(acc).for_each(|(out, acc)| *out += *acc);
             }
         })
     }
 
     /// `silu(gate · columns) × (up · columns)`, quantized.
-    fn gated(&mut self, layer: &Layer, columns: &Columns, out: &mut Columns) -> Result<(), EngineError> {
+    fn swiglu(&mut self, layer: &LayerWeights, columns: &QuantizedActivations, out: &mut QuantizedActivations) -> Result<(), EngineError> {
         let kernels = &self.model.kernels;
-        out.resize(columns.count, self.model.config.ffn / BLOCK);
-        let outputs = ColumnsOut::new(out);
-        self.product(&layer.gate_up, columns).run(&mut self.turn, GATE_UNIT, &|panel, first, acc| {
-            let count = acc.len() / (GATE_UNIT * PANEL_ROWS);
+        out.resize(columns.num_columns, self.model.config.intermediate_size / QUANT_BLOCK);
+        let outputs = ActivationWriter::new(out);
+        self.matmul(&layer.gate_up, columns).run(&mut self.pool, GATE_UP_PANELS, &|panel, first_column, acc| {
+            let count = acc.len() / (GATE_UP_PANELS * PANEL_ROWS);
             for column in 0..count {
                 let part = |i: usize| &acc[(i * count + column) * PANEL_ROWS..][..PANEL_ROWS];
-                let (mut gate, mut up) = ([0.0f32; BLOCK], [0.0f32; BLOCK]);
+                let (mut gate, mut up) = ([0.0f32; QUANT_BLOCK], [0.0f32; QUANT_BLOCK]);
                 for i in 0..2 {
                     gate[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(i));
                     up[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(2 + i));
                 }
                 kernels.silu_mul(&mut gate, &up);
-                // SAFETY: each group of panels, which is one block, and tile of columns is one task's.
-                unsafe { kernels.quantize(&gate, &outputs, panel / GATE_UNIT, first + column) };
+                // SAFETY: a panel group produces one block, and each (group, column tile) pair is
+                // written by one task.
+                unsafe { kernels.quantize(&gate, &outputs, panel / GATE_UP_PANELS, first_column + column) };
             }
         })
     }
 
-    pub(crate) fn logits(&mut self, columns: &Columns, logits: &mut [f32]) -> Result<(), EngineError> {
+    pub(crate) fn compute_logits(&mut self, columns: &QuantizedActivations, compute_logits: &mut [f32]) -> Result<(), EngineError> {
         let output = self.model.weights.output();
         let vocab = output.rows;
-        let rows = Rows::new(logits, vocab);
-        self.product(output, columns).run(&mut self.turn, 1, &|panel, first, acc| {
+        let rows = RowWriter::new(compute_logits, vocab);
+        self.matmul(output, columns).run(&mut self.pool, 1, &|panel, first_column, acc| {
             // The last panel may reach past the vocabulary.
             let len = PANEL_ROWS.min(vocab - panel * PANEL_ROWS);
             for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
-                // SAFETY: each panel and tile of columns is one task's.
-                unsafe { rows.part(first + column, panel * PANEL_ROWS, len) }.copy_from_slice(&acc[..len]);
+                // SAFETY: each (panel, column tile) pair is written by one task.
+                unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, len) }.copy_from_slice(&acc[..len]);
             }
         })
     }

@@ -1,10 +1,10 @@
-//! Keys and values of all blocks of one engine.
+//! Paged KV cache storage for one engine.
 //!
-//! One block holds 16 tokens of all layers: for each layer and key-value head the keys as `[dim][16]` (16 tokens
-//! are one register when scores are computed), then the values as `[16][dim]`; f16, little endian.
-//! Transports access the same region, so a step locks the blocks it uses ([`KvStore::lock`]).
-//! Never: hands out or frees a block; that is the pool's.
-//! Bounds: one allocation of `slots` blocks, backed by the system as it is first written.
+//! A block holds 16 tokens as little-endian f16. For each layer and KV head it stores the keys as
+//! `[dim][16]`, so that scores vectorize across tokens, then the values as `[16][dim]`.
+//!
+//! The cache is one lazily committed memory region. Transports also access it, so a step locks the
+//! blocks it uses ([`KvCache::lock`]).
 
 use starling_kv::layout::KvDtype;
 use starling_kv::layout::KvLayout;
@@ -14,14 +14,14 @@ use starling_kv_transport::RegionGuard;
 use starling_kv_transport::TransferError;
 
 use crate::llama_config::LlamaConfig;
-use crate::kernels::generic::KEYS;
+use crate::kernels::generic::KEYS_PER_BLOCK;
 use starling_engine::backend::BatchItem;
 use starling_engine::backend::BlockSlot;
 
-/// Tokens of a block.
-pub(crate) const BLOCK_TOKENS: usize = KEYS;
+/// Tokens per KV block.
+pub(crate) const KV_BLOCK_SIZE: usize = KEYS_PER_BLOCK;
 
-/// Where things are in a block.
+/// Dimensions of a KV block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KvShape {
     layers: usize,
@@ -30,93 +30,86 @@ pub(crate) struct KvShape {
 }
 
 impl KvShape {
-    /// The shape of a model's blocks.
-    pub(crate) fn of(config: &LlamaConfig) -> Self {
-        Self { layers: config.layers, heads: config.kv_heads, dim: config.head_dim }
+    pub(crate) fn from_config(config: &LlamaConfig) -> Self {
+        Self { layers: config.num_layers, heads: config.num_kv_heads, dim: config.head_dim }
     }
 
-    /// The same in the words of the data plane.
+    /// Returns the layout descriptor used for KV transfers.
     pub(crate) fn layout(self) -> KvLayout {
         let [layers, kv_heads, head_dim] = [self.layers, self.heads, self.dim].map(|size| size as u32);
-        let (dtype, order, block_tokens) = (KvDtype::F16, KvOrder::LayerHeadKeysTransposed, KEYS as u32);
-        KvLayout { layers, kv_heads, head_dim, dtype, block_tokens, order, tp_rank: 0, tp_size: 1 }
+        let (dtype, order, block_size) = (KvDtype::F16, KvOrder::LayerHeadKeysTransposed, KEYS_PER_BLOCK as u32);
+        KvLayout { layers, kv_heads, head_dim, dtype, block_size, order, tp_rank: 0, tp_size: 1 }
     }
 
-    /// Elements of the keys, or the values, of one head in one layer of one block.
-    fn part(self) -> usize {
-        KEYS * self.dim
+    /// Number of key (or value) elements per head, layer and block.
+    fn head_elements(self) -> usize {
+        KEYS_PER_BLOCK * self.dim
     }
 
-    /// Elements of one block.
-    fn elements(self) -> usize {
-        self.layers * self.heads * 2 * self.part()
+    fn block_elements(self) -> usize {
+        self.layers * self.heads * 2 * self.head_elements()
     }
 
-    /// Bytes of one block.
     pub(crate) fn block_bytes(self) -> usize {
-        self.elements() * 2
+        self.block_elements() * 2
     }
 
     /// First element of the keys of a head in block `slot`; the values follow them.
-    fn at(self, slot: BlockSlot, layer: usize, head: usize) -> usize {
-        slot.0 as usize * self.elements() + (layer * self.heads + head) * 2 * self.part()
+    fn head_offset(self, slot: BlockSlot, layer: usize, head: usize) -> usize {
+        slot.0 as usize * self.block_elements() + (layer * self.heads + head) * 2 * self.head_elements()
     }
 }
 
-/// The memory of one engine.
 #[derive(Debug)]
-pub(crate) struct KvStore {
+pub(crate) struct KvCache {
     region: Option<Region>,
     shape: KvShape,
-    slots: usize,
+    num_blocks: usize,
 }
 
-/// Writes tokens from several threads, each its own tokens.
+/// Lets several threads write disjoint tokens of a [`KvCache`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KvWriter {
     base: *mut u16,
     shape: KvShape,
-    slots: usize,
+    num_blocks: usize,
 }
 
-// SAFETY: it is an address; `put` states what its callers keep apart.
+// SAFETY: the pointer is dereferenced only by `write_token`, which requires disjoint access.
 unsafe impl Send for KvWriter {}
 // SAFETY: as above.
 unsafe impl Sync for KvWriter {}
 
-impl KvStore {
-    /// Reserves `slots` blocks.
-    pub(crate) fn new(shape: KvShape, slots: usize) -> Result<Self, std::io::Error> {
-        let bytes = shape.block_bytes().saturating_mul(slots);
+impl KvCache {
+    pub(crate) fn new(shape: KvShape, num_blocks: usize) -> Result<Self, std::io::Error> {
+        let bytes = shape.block_bytes().saturating_mul(num_blocks);
         let region = Region::shared("starling-kv", bytes).map_err(std::io::Error::other)?;
-        Ok(Self { region: Some(region), shape, slots })
+        Ok(Self { region: Some(region), shape, num_blocks })
     }
 
-    /// No blocks at all, and no memory.
     pub(crate) fn empty(shape: KvShape) -> Self {
-        Self { region: None, shape, slots: 0 }
+        Self { region: None, shape, num_blocks: 0 }
     }
 
-    /// Blocks.
-    pub(crate) fn slots(&self) -> usize {
-        self.slots
+    pub(crate) fn num_blocks(&self) -> usize {
+        self.num_blocks
     }
 
-    /// The memory, for transports.
+    /// The backing memory, for registration with transports.
     pub(crate) fn region(&self) -> Option<&Region> {
         self.region.as_ref()
     }
 
-    /// Write-locks the blocks that receive the tokens of `items` and read-locks their prefixes. Fails if two items
-    /// write the same block. An empty store has nothing to lock.
+    /// Write-locks the blocks that receive the tokens of `items` and read-locks their prefixes.
+    /// Fails if two items write the same block. An empty store has nothing to lock.
     pub(crate) fn lock(&self, items: &[BatchItem<'_>]) -> Result<Option<RegionGuard>, TransferError> {
         let bytes = self.shape.block_bytes() as u64;
         let range = |slot: &BlockSlot| u64::from(slot.0) * bytes..(u64::from(slot.0) + 1) * bytes;
         let mut reads = Vec::new();
         let mut writes = Vec::new();
         for item in items {
-            let used = &item.blocks[..(item.start + item.tokens.len()).div_ceil(BLOCK_TOKENS)];
-            let (prefix, written) = used.split_at(item.start / BLOCK_TOKENS);
+            let used = &item.blocks[..(item.start + item.tokens.len()).div_ceil(KV_BLOCK_SIZE)];
+            let (prefix, written) = used.split_at(item.start / KV_BLOCK_SIZE);
             reads.extend(prefix.iter().map(range));
             writes.extend(written.iter().map(range));
         }
@@ -126,62 +119,64 @@ impl KvStore {
     /// Keys `[dim][16]` and values `[16][dim]` of one head in one layer of block `slot`.
     ///
     /// # Safety
-    /// While the slices live, the block is [locked](KvStore::lock) and no [`KvWriter`] writes to it.
+    /// While the slices live, the block is [locked](Self::lock) and no [`KvWriter`] writes to it.
     pub(crate) unsafe fn head(&self, slot: BlockSlot, layer: usize, head: usize) -> (&[u16], &[u16]) {
-        let (at, part) = (self.shape.at(slot, layer, head), self.shape.part());
-        let bytes = (4 * part) as u64;
-        let Some(first) = self.region.as_ref().and_then(|region| region.at(2 * at as u64, bytes)) else {
+        let (start, head_elements) = (self.shape.head_offset(slot, layer, head), self.shape.head_elements());
+        let bytes = (4 * head_elements) as u64;
+        let Some(first) = self.region.as_ref().and_then(|region| region.ptr_at(2 * start as u64, bytes)) else {
             return (&[], &[]);
         };
-        // SAFETY: the region is page-aligned and `at` counts u16; `bytes` bytes from there on lie inside, and any bits are
-        // a valid u16. The caller excludes writers.
-        unsafe { std::slice::from_raw_parts(first.cast::<u16>().cast_const(), 2 * part) }.split_at(part)
+        // SAFETY: the region is page-aligned, `start` counts u16 elements, and the range is in
+        // bounds. Any bit pattern is a valid u16, and the caller excludes writers.
+        unsafe { std::slice::from_raw_parts(first.cast::<u16>().cast_const(), 2 * head_elements) }.split_at(head_elements)
     }
 
-    /// A way to write tokens from several threads while the borrow of the store is idle.
+    /// The cache must not be accessed while the writer is in use.
     pub(crate) fn writer(&mut self) -> KvWriter {
         let base = self.region.as_ref().map_or(std::ptr::null_mut(), |region| region.base().cast());
-        KvWriter { base, shape: self.shape, slots: self.slots }
+        KvWriter { base, shape: self.shape, num_blocks: self.num_blocks }
     }
 
     /// The bytes of block `slot`.
     pub(crate) fn read(&self, slot: BlockSlot) -> Option<Vec<u8>> {
         let mut bytes = vec![0; self.shape.block_bytes()];
-        let at = slot.0 as u64 * bytes.len() as u64;
-        self.region.as_ref().filter(|_| (slot.0 as usize) < self.slots)?.read(at, &mut bytes)?;
+        let start = slot.0 as u64 * bytes.len() as u64;
+        self.region.as_ref().filter(|_| (slot.0 as usize) < self.num_blocks)?.read(start, &mut bytes)?;
         Some(bytes)
     }
 
-    /// Overwrites block `slot`; `Err` has the length that would be right.
+    /// Overwrites block `slot`. The error holds the expected length.
     pub(crate) fn write(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), usize> {
         let len = self.shape.block_bytes();
-        let region = self.region.as_ref().filter(|_| bytes.len() == len && (slot.0 as usize) < self.slots);
+        let region = self.region.as_ref().filter(|_| bytes.len() == len && (slot.0 as usize) < self.num_blocks);
         region.and_then(|region| region.write(slot.0 as u64 * len as u64, bytes)).ok_or(len)
     }
 }
 
 impl KvWriter {
-    /// Stores key and value rows (`heads * dim` each) of token `offset` (0 to 15) of block `slot` in one layer.
+    /// Stores key and value rows (`heads * dim` each) of token `offset` (0 to 15) of block `slot`
+    /// in one layer.
     ///
     /// # Safety
-    /// The block is [write-locked](KvStore::lock), and no other thread reads or writes this token.
-    pub(crate) unsafe fn put(&self, slot: BlockSlot, layer: usize, offset: usize, key_row: &[f32], value_row: &[f32]) {
-        let (dim, part) = (self.shape.dim, self.shape.part());
+    /// The block is [write-locked](KvCache::lock), and no other thread accesses this token.
+    pub(crate) unsafe fn write_token(&self, slot: BlockSlot, layer: usize, offset: usize, key_row: &[f32], value_row: &[f32]) {
+        let (dim, head_elements) = (self.shape.dim, self.shape.head_elements());
         let width = self.shape.heads * dim;
         assert!(
-            (slot.0 as usize) < self.slots && layer < self.shape.layers && offset < KEYS,
-            "a token outside the cache"
+            (slot.0 as usize) < self.num_blocks && layer < self.shape.layers && offset < KEYS_PER_BLOCK,
+            "KV cache position out of bounds"
         );
-        assert!(key_row.len() == width && value_row.len() == width, "a key or value row of another width");
+        assert!(key_row.len() == width && value_row.len() == width, "key or value row has the wrong length");
         for head in 0..self.shape.heads {
-            let at = self.shape.at(slot, layer, head);
+            let start = self.shape.head_offset(slot, layer, head);
             for d in 0..dim {
                 let key = half::f16::from_f32(key_row[head * dim + d]).to_bits();
                 let value = half::f16::from_f32(value_row[head * dim + d]).to_bits();
-                // SAFETY: in bounds by the assertions; the caller keeps threads apart.
+                // SAFETY: the assertions check the bounds, and the caller guarantees exclusive
+                // access.
                 unsafe {
-                    *self.base.add(at + d * KEYS + offset) = key;
-                    *self.base.add(at + part + offset * dim + d) = value;
+                    *self.base.add(start + d * KEYS_PER_BLOCK + offset) = key;
+                    *self.base.add(start + head_elements + offset * dim + d) = value;
                 }
             }
         }
@@ -194,11 +189,11 @@ mod tests {
 
     #[test]
     fn items_may_share_a_prefix_but_not_a_written_block() {
-        let store = KvStore::new(KvShape { layers: 1, heads: 1, dim: 16 }, 3).unwrap();
-        let item = |blocks| BatchItem { tokens: &[1], start: BLOCK_TOKENS, blocks, wants_logits: false };
+        let cache = KvCache::new(KvShape { layers: 1, heads: 1, dim: 16 }, 3).unwrap();
+        let item = |blocks| BatchItem { tokens: &[1], start: KV_BLOCK_SIZE, blocks, needs_logits: false };
         let first = [BlockSlot(0), BlockSlot(1)];
         let second = [BlockSlot(0), BlockSlot(2)];
-        drop(store.lock(&[item(&first), item(&second)]).unwrap());
-        assert!(matches!(store.lock(&[item(&first), item(&first)]), Err(TransferError::Unsupported(_))));
+        drop(cache.lock(&[item(&first), item(&second)]).unwrap());
+        assert!(matches!(cache.lock(&[item(&first), item(&first)]), Err(TransferError::Unsupported(_))));
     }
 }

@@ -1,8 +1,7 @@
-//! The embedded engine: a Llama-architecture model on this machine's CPU.
+//! CPU backend for Llama-architecture models (the embedded engine).
 //!
-//! A file becomes repacked weights once (`gguf`, `hf`, `weights`, `repack`); every engine of the process shares them
-//! and one pool of threads (`compute`). An engine computes batches over its own cache (`forward`, `pass`, `kv_store`)
-//! with kernels that give the same bits on every CPU (`kernels`).
+//! Weights are repacked once at load time. A model's engines share the weights and one thread pool,
+//! and each has its own paged KV cache. Results are bit-identical on every CPU.
 
 mod loader;
 mod options;
@@ -19,12 +18,12 @@ mod repack;
 mod tests;
 mod weights;
 
-pub use loader::check;
-pub use options::Activations;
+pub use loader::check_supported;
+pub use options::ActivationPrecision;
 pub use options::CpuOptions;
 pub use options::KernelChoice;
 use loader::open;
-use starling_engine::model_files::suggested_name;
+use starling_engine::model_files::default_model_name;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -32,13 +31,13 @@ use std::time::SystemTime;
 use starling_kv::layout::KvLayout;
 use twox_hash::XxHash3_64;
 
-use thread_pool::Pool;
+use thread_pool::ThreadPool;
 use thread_pool::ReplaceablePool;
 use backend::CpuBackend;
 use backend::Model;
-pub use kernels::benchmark::Gain as KernelGain;
-pub use kernels::benchmark::gains as kernel_gains;
-use kv_cache::BLOCK_TOKENS;
+pub use kernels::benchmark::KernelSpeedup;
+pub use kernels::benchmark::measure_kernel_speedups;
+use kv_cache::KV_BLOCK_SIZE;
 use kv_cache::KvShape;
 use starling_engine::Engine;
 use starling_engine::SubmitError;
@@ -48,17 +47,18 @@ use starling_engine::identity::KvIdentity;
 use starling_engine::LoadError;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
-use starling_engine::Progress;
-use starling_engine::structured_output::Guides;
+use starling_engine::ProgressUpdate;
+use starling_engine::structured_output::GrammarCache;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-/// Fewer blocks hold no conversation.
-const KV_BLOCKS_MIN: usize = 16;
-/// Increment when load-time quantization or the kernels change their results, to invalidate KV blocks on disk.
+/// Smallest KV cache that can hold a conversation.
+const MIN_KV_BLOCKS: usize = 16;
+/// Increment when load-time quantization or the kernels change their results, to invalidate KV
+/// blocks on disk.
 const NUMERICS_VERSION: u32 = 1;
 
 
@@ -68,7 +68,7 @@ pub struct EmbeddedModel {
     model: Arc<Model>,
     card: ModelCard,
     bundle: TokenizerBundle,
-    guides: Arc<Guides>,
+    grammar_cache: Arc<GrammarCache>,
     options: ModelOptions,
 }
 
@@ -80,25 +80,25 @@ pub struct EmbeddedModel {
 
 
 impl EmbeddedModel {
-    /// Opens, checks and repacks the model at `options.path`.
+    /// Opens, validates and repacks the model at `options.path`.
     ///
     /// # Errors
-    /// Every [`LoadError`]; each names the file and what would be right.
-    pub fn load(options: &ModelOptions, cpu: CpuOptions, progress: &mut dyn FnMut(Progress)) -> Result<Self, LoadError> {
+    /// Fails if the files are unreadable, malformed or unsupported, or the options are invalid.
+    pub fn load(options: &ModelOptions, cpu: CpuOptions, progress: &mut dyn FnMut(ProgressUpdate)) -> Result<Self, LoadError> {
         let missing = || LoadError::Options("the embedded engine needs a model file".to_owned());
         let path: PathBuf = options.path.clone().ok_or_else(missing)?;
-        progress(Progress { stage: "reading", share: 0.0 });
+        progress(ProgressUpdate { stage: "reading", fraction: 0.0 });
         let files = Checkpoint::list(&path)?;
         let opened = open(&path)?;
-        let mut on_hashed = |share| progress(Progress { stage: "hashing", share });
+        let mut on_hashed = |fraction| progress(ProgressUpdate { stage: "hashing", fraction });
         let checkpoint = files.digest(options.identity.digest_cache.as_deref(), SystemTime::now(), &mut on_hashed)?;
-        let kernels = kernels::dispatch::choose(cpu.kernel).map_err(LoadError::Options)?;
-        let pool = Pool::new(cpu.threads);
-        let mut heard = |share| progress(Progress { stage: "repacking", share });
-        let weights = weights::load(&*opened.tensors, &opened.config, &mut pool.turn(), &mut heard)
+        let kernels = kernels::dispatch::select(cpu.kernel).map_err(LoadError::Options)?;
+        let pool = ThreadPool::new(cpu.threads);
+        let mut on_repacked = |fraction| progress(ProgressUpdate { stage: "repacking", fraction });
+        let weights = weights::load(&*opened.tensors, &opened.config, &mut pool.acquire(), &mut on_repacked)
             .map_err(|reason| LoadError::Malformed { path: path.clone(), reason })?;
         files.ensure_unchanged()?;
-        let id = options.served_name.clone().map_or_else(|| suggested_name(&path), Ok)?;
+        let id = options.served_name.clone().map_or_else(|| default_model_name(&path), Ok)?;
         let bundle_digest = opened.bundle.digest();
         let numerics = format!("embedded {NUMERICS_VERSION} {:?}", cpu.activations);
         let identity = KvIdentity {
@@ -108,24 +108,24 @@ impl EmbeddedModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
-        let narrow = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
+        let to_u32 = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
         let card = ModelCard {
             hash_seed: identity.hash_seed(),
             id,
             architecture: "llama".to_owned(),
             checkpoint,
-            context_length: narrow(opened.config.context),
-            vocab_size: narrow(opened.config.vocab),
-            block_tokens: narrow(BLOCK_TOKENS),
+            context_length: to_u32(opened.config.context_length),
+            vocab_size: to_u32(opened.config.vocab_size),
+            block_size: to_u32(KV_BLOCK_SIZE),
             bundle_digest,
             eos_ids: opened.eos_ids,
         };
-        tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.width(), "model loaded");
+        tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");
         let pool = ReplaceablePool::new(pool);
         let model = Arc::new(Model { config: opened.config, weights, kernels, pool, activations: cpu.activations });
-        progress(Progress { stage: "checking", share: 1.0 });
-        let guides = Arc::new(Guides::new(&opened.bundle, &card));
-        Ok(Self { model, card, bundle: opened.bundle, guides, options: options.clone() })
+        progress(ProgressUpdate { stage: "checking", fraction: 1.0 });
+        let grammar_cache = Arc::new(GrammarCache::new(&opened.bundle, &card));
+        Ok(Self { model, card, bundle: opened.bundle, grammar_cache, options: options.clone() })
     }
 
     /// The kernels in use: `avx512`, `avx2` or `portable`.
@@ -134,40 +134,41 @@ impl EmbeddedModel {
         self.model.kernels.name
     }
 
-    /// Threads that compute.
+    /// Number of compute threads.
     #[must_use]
     pub fn threads(&self) -> usize {
-        self.model.pool.current().width()
+        self.model.pool.current().num_threads()
     }
 
-    /// Bytes of one KV block.
+    /// Size of one KV block in bytes.
     #[must_use]
     pub fn block_bytes(&self) -> usize {
-        KvShape::of(&self.model.config).block_bytes()
+        KvShape::from_config(&self.model.config).block_bytes()
     }
 
-    /// A backend alone, without a scheduler, with the blocks that `kv_bytes` pays for, and their number.
+    /// Creates a backend without a scheduler. Also returns its number of KV blocks, derived from
+    /// `kv_bytes`.
     ///
     /// # Errors
-    /// When the system has no address space for the cache.
+    /// Fails if the KV cache cannot be mapped.
     pub fn backend(&self) -> Result<(CpuBackend, u32), std::io::Error> {
-        let blocks = (self.options.kv_bytes / self.block_bytes()).max(KV_BLOCKS_MIN).min(u32::MAX as usize);
+        let blocks = (self.options.kv_bytes / self.block_bytes()).max(MIN_KV_BLOCKS).min(u32::MAX as usize);
         Ok((CpuBackend::new(Arc::clone(&self.model), blocks)?, blocks as u32))
     }
 
     /// Digest of the block layout and precision. The weights are covered by the block hashes.
     fn layout_digest(&self) -> u64 {
-        self.digest("layer, head, keys [dim][16], values [16][dim]; ")
+        self.format_digest("layer, head, keys [dim][16], values [16][dim]; ")
     }
 
-    fn digest(&self, order: &str) -> u64 {
-        let c = &self.model.config;
-        let angles: Vec<u8> = c.rotary.iter().flat_map(|angle| angle.to_le_bytes()).collect();
-        let (bytes, angles) = (if cfg!(target_endian = "little") { "le" } else { "be" }, XxHash3_64::oneshot(&angles));
+    fn format_digest(&self, order: &str) -> u64 {
+        let config = &self.model.config;
+        let angles: Vec<u8> = config.rope_inv_freq.iter().flat_map(|angle| angle.to_le_bytes()).collect();
+        let (endianness, angles) = (if cfg!(target_endian = "little") { "le" } else { "be" }, XxHash3_64::oneshot(&angles));
         let activations = self.model.activations;
         let text = format!(
-            "embedded 1; f16 {bytes}; {order}{} layers, {} heads, {} dim; pairs {angles:016x}; {activations:?}",
-            c.layers, c.kv_heads, c.head_dim
+            "embedded 1; f16 {endianness}; {order}{} layers, {} heads, {} dim; pairs {angles:016x}; {activations:?}",
+            config.num_layers, config.num_kv_heads, config.head_dim
         );
         XxHash3_64::oneshot(text.as_bytes())
     }
@@ -179,37 +180,37 @@ impl LoadedModel for EmbeddedModel {
     }
 
     fn layout(&self) -> Option<KvLayout> {
-        Some(KvShape::of(&self.model.config).layout())
+        Some(KvShape::from_config(&self.model.config).layout())
     }
 
-    fn numbers(&self) -> u64 {
-        self.digest("")
+    fn numerics_digest(&self) -> u64 {
+        self.format_digest("")
     }
 
     fn bundle(&self) -> &TokenizerBundle {
         &self.bundle
     }
 
-    fn engine(&self) -> Box<dyn Engine> {
+    fn create_engine(&self) -> Box<dyn Engine> {
         let (backend, kv_blocks) = self.backend().unwrap_or_else(|error| {
-            tracing::error!(%error, "no memory for keys and values: the engine will refuse every prompt");
+            tracing::error!(%error, "failed to allocate the KV cache; the engine will reject all requests");
             (CpuBackend::without_cache(Arc::clone(&self.model)), 0)
         });
         let limits = EngineLimits {
-            sequences_max: self.options.sequences_max,
-            waiting_max: self.options.waiting_max,
-            batch_tokens_max: self.options.batch_tokens_max,
+            max_num_seqs: self.options.max_num_seqs,
+            max_waiting: self.options.max_waiting,
+            max_num_batched_tokens: self.options.max_num_batched_tokens,
             kv_blocks,
         };
         let capabilities = Capabilities { card: self.card.clone(), layout_digest: self.layout_digest(), limits };
-        Box::new(CoreEngine::new(backend, capabilities).with_guides(self.guides.clone()))
+        Box::new(CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammar_cache.clone()))
     }
 
     fn recover_from_stall(&self) {
         self.model.pool.replace();
     }
 
-    fn prepare(&self, guide: &Guide) -> Result<(), SubmitError> {
-        Ok(self.guides.prepare(guide)?)
+    fn compile_grammar(&self, structured_output: &StructuredOutput) -> Result<(), SubmitError> {
+        Ok(self.grammar_cache.precompile(structured_output)?)
     }
 }

@@ -1,128 +1,116 @@
-//! The shape of a Llama model and the checks that make the rest of the engine safe to run.
-//!
-//! Called by the GGUF and Hugging Face readers; pure. Never: accepts a shape that a kernel cannot hold.
+//! Llama hyperparameters, their validation against kernel constraints, and RoPE frequencies.
 
 use crate::kernels::generic::LANES;
-use crate::quantization::BLOCK;
+use crate::quantization::QUANT_BLOCK;
 
 /// Hyper-parameters of a Llama-architecture model.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LlamaConfig {
-    /// Layers.
-    pub(crate) layers: usize,
-    /// Width of the residual stream.
-    pub(crate) hidden: usize,
-    /// Width inside the feed-forward part.
-    pub(crate) ffn: usize,
-    /// Query heads.
-    pub(crate) heads: usize,
-    /// Key-value heads; divides `heads`.
-    pub(crate) kv_heads: usize,
-    /// Width of a head.
+    pub(crate) num_layers: usize,
+    pub(crate) hidden_size: usize,
+    pub(crate) intermediate_size: usize,
+    pub(crate) num_heads: usize,
+    /// Must divide `num_heads`.
+    pub(crate) num_kv_heads: usize,
     pub(crate) head_dim: usize,
-    /// Longest sequence, tokens.
-    pub(crate) context: usize,
-    /// Token ids.
-    pub(crate) vocab: usize,
-    /// Added to the mean square in norms.
-    pub(crate) epsilon: f32,
-    /// Angle of each rotary pair per position, radians; `head_dim / 2` of them.
-    pub(crate) rotary: Vec<f64>,
+    /// Maximum sequence length in tokens.
+    pub(crate) context_length: usize,
+    pub(crate) vocab_size: usize,
+    pub(crate) rms_norm_eps: f32,
+    /// `head_dim / 2` RoPE frequencies, in radians per position.
+    pub(crate) rope_inv_freq: Vec<f64>,
 }
 
 impl LlamaConfig {
     /// Width of all query heads.
-    pub(crate) fn q_width(&self) -> usize {
-        self.heads * self.head_dim
+    pub(crate) fn q_size(&self) -> usize {
+        self.num_heads * self.head_dim
     }
 
     /// Width of all key heads, or all value heads.
-    pub(crate) fn kv_width(&self) -> usize {
-        self.kv_heads * self.head_dim
+    pub(crate) fn kv_size(&self) -> usize {
+        self.num_kv_heads * self.head_dim
     }
 
-    /// Query heads per key-value head.
-    pub(crate) fn group(&self) -> usize {
-        self.heads / self.kv_heads
+    pub(crate) fn num_queries_per_kv(&self) -> usize {
+        self.num_heads / self.num_kv_heads
     }
 
-    /// Says what about the shape cannot be computed.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Rejects shapes that the kernels do not support.
+    pub(crate) fn validate(&self) -> Result<(), String> {
         let counts = [
-            ("layers", self.layers, 1, 1024),
-            ("heads", self.heads, 1, 1024),
-            ("key-value heads", self.kv_heads, 1, 1024),
-            ("hidden width", self.hidden, BLOCK, 1 << 17),
-            ("feed-forward width", self.ffn, BLOCK, 1 << 18),
-            ("head width", self.head_dim, LANES, 512),
-            ("context length", self.context, 1, 1 << 24),
-            ("vocabulary", self.vocab, 1, 1 << 24),
+            ("layers", self.num_layers, 1, 1024),
+            ("heads", self.num_heads, 1, 1024),
+            ("key-value heads", self.num_kv_heads, 1, 1024),
+            ("hidden size", self.hidden_size, QUANT_BLOCK, 1 << 17),
+            ("intermediate size", self.intermediate_size, QUANT_BLOCK, 1 << 18),
+            ("head size", self.head_dim, LANES, 512),
+            ("context length", self.context_length, 1, 1 << 24),
+            ("vocabulary", self.vocab_size, 1, 1 << 24),
         ];
-        for (name, value, least, most) in counts {
-            if !(least..=most).contains(&value) {
-                return Err(format!("{name} is {value}, {least} to {most} is supported"));
+        for (name, value, min, max) in counts {
+            if !(min..=max).contains(&value) {
+                return Err(format!("{name} must be between {min} and {max}, got {value}"));
             }
         }
-        for (name, value, unit) in [
-            ("hidden width", self.hidden, BLOCK),
-            ("feed-forward width", self.ffn, BLOCK),
-            ("head width", self.head_dim, LANES),
-            ("width of all query heads", self.q_width(), BLOCK),
-            ("width of all key-value heads", self.kv_width(), LANES),
+        for (name, value, alignment) in [
+            ("hidden size", self.hidden_size, QUANT_BLOCK),
+            ("intermediate size", self.intermediate_size, QUANT_BLOCK),
+            ("head size", self.head_dim, LANES),
+            ("query projection size", self.q_size(), QUANT_BLOCK),
+            ("key-value projection size", self.kv_size(), LANES),
         ] {
-            if !value.is_multiple_of(unit) {
-                return Err(format!("{name} is {value}, a multiple of {unit} is needed"));
+            if !value.is_multiple_of(alignment) {
+                return Err(format!("{name} must be a multiple of {alignment}, got {value}"));
             }
         }
-        if !self.heads.is_multiple_of(self.kv_heads) {
-            return Err(format!("{} query heads cannot share {} key-value heads", self.heads, self.kv_heads));
+        if !self.num_heads.is_multiple_of(self.num_kv_heads) {
+            return Err(format!("{} query heads cannot share {} key-value heads", self.num_heads, self.num_kv_heads));
         }
-        if self.rotary.len() != self.head_dim / 2 || !self.rotary.iter().all(|angle| angle.is_finite()) {
-            return Err("the rotary angles do not fit the head width".to_owned());
+        if self.rope_inv_freq.len() != self.head_dim / 2 || !self.rope_inv_freq.iter().all(|freq| freq.is_finite()) {
+            return Err("RoPE frequencies must be finite and match the head size".to_owned());
         }
-        if !(self.epsilon.is_finite() && self.epsilon > 0.0) {
-            return Err(format!("norm epsilon is {}, a small positive number is needed", self.epsilon));
+        if !(self.rms_norm_eps.is_finite() && self.rms_norm_eps > 0.0) {
+            return Err(format!("RMSNorm epsilon must be positive and finite, got {}", self.rms_norm_eps));
         }
         Ok(())
     }
 }
 
-/// Scaling of rotary angles for contexts longer than the one trained on.
+/// RoPE scaling for context extension.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum RotaryScaling {
-    /// None.
+pub(crate) enum RopeScaling {
     None,
     /// Positions divided by a factor.
     Linear(f64),
-    /// Llama 3: long waves are slowed by `factor`, short ones kept, those between blended.
+    /// Divides low frequencies by `factor`, keeps high ones and interpolates in between.
     Llama3 {
-        /// Slow-down of long waves.
         factor: f64,
-        /// Waves longer than `original / low` are long.
-        low: f64,
-        /// Waves shorter than `original / high` are short.
-        high: f64,
-        /// Context trained on first, tokens.
-        original: f64,
+        /// Wavelengths above `original_context / low_freq_factor` are fully scaled.
+        low_freq_factor: f64,
+        /// Wavelengths below `original_context / high_freq_factor` are unchanged.
+        high_freq_factor: f64,
+        /// Pretraining context length in tokens.
+        original_context: f64,
     },
 }
 
-/// Angles per position of `dim / 2` pairs.
-pub(crate) fn rotary_angles(dim: usize, base: f64, scaling: RotaryScaling) -> Vec<f64> {
-    let plain = (0..dim / 2).map(|pair| base.powf(-2.0 * pair as f64 / dim as f64));
-    plain
-        .map(|angle| match scaling {
-            RotaryScaling::None => angle,
-            RotaryScaling::Linear(factor) => angle / factor,
-            RotaryScaling::Llama3 { factor, low, high, original } => {
-                let wave = 2.0 * std::f64::consts::PI / angle;
-                if wave < original / high {
-                    angle
-                } else if wave > original / low {
-                    angle / factor
+/// Returns the `dim / 2` RoPE frequencies.
+pub(crate) fn compute_inv_freq(dim: usize, base: f64, scaling: RopeScaling) -> Vec<f64> {
+    let unscaled = (0..dim / 2).map(|pair| base.powf(-2.0 * pair as f64 / dim as f64));
+    unscaled
+        .map(|freq| match scaling {
+            RopeScaling::None => freq,
+            RopeScaling::Linear(factor) => freq / factor,
+            RopeScaling::Llama3 { factor, low_freq_factor, high_freq_factor, original_context } => {
+                let wavelength = 2.0 * std::f64::consts::PI / freq;
+                if wavelength < original_context / high_freq_factor {
+                    freq
+                } else if wavelength > original_context / low_freq_factor {
+                    freq / factor
                 } else {
-                    let smooth = (original / wave - low) / (high - low);
-                    (1.0 - smooth) * angle / factor + smooth * angle
+                    let smooth = (original_context / wavelength - low_freq_factor) / (high_freq_factor - low_freq_factor);
+                    (1.0 - smooth) * freq / factor + smooth * freq
                 }
             }
         })
@@ -135,35 +123,35 @@ mod tests {
 
     fn config() -> LlamaConfig {
         LlamaConfig {
-            layers: 1,
-            hidden: 64,
-            ffn: 96,
-            heads: 4,
-            kv_heads: 2,
+            num_layers: 1,
+            hidden_size: 64,
+            intermediate_size: 96,
+            num_heads: 4,
+            num_kv_heads: 2,
             head_dim: 16,
-            context: 128,
-            vocab: 100,
-            epsilon: 1e-5,
-            rotary: rotary_angles(16, 10_000.0, RotaryScaling::None),
+            context_length: 128,
+            vocab_size: 100,
+            rms_norm_eps: 1e-5,
+            rope_inv_freq: compute_inv_freq(16, 10_000.0, RopeScaling::None),
         }
     }
 
     #[test]
-    fn shapes_the_kernels_cannot_hold_are_refused() {
-        assert_eq!(config().check(), Ok(()));
-        assert!(LlamaConfig { hidden: 60, ..config() }.check().unwrap_err().contains("hidden width"));
-        assert!(LlamaConfig { kv_heads: 3, ..config() }.check().unwrap_err().contains("share"));
-        assert!(LlamaConfig { kv_heads: 0, ..config() }.check().is_err());
-        assert!(LlamaConfig { epsilon: f32::NAN, ..config() }.check().is_err());
+    fn unsupported_shapes_are_rejected() {
+        assert_eq!(config().validate(), Ok(()));
+        assert!(LlamaConfig { hidden_size: 60, ..config() }.validate().unwrap_err().contains("hidden size"));
+        assert!(LlamaConfig { num_kv_heads: 3, ..config() }.validate().unwrap_err().contains("share"));
+        assert!(LlamaConfig { num_kv_heads: 0, ..config() }.validate().is_err());
+        assert!(LlamaConfig { rms_norm_eps: f32::NAN, ..config() }.validate().is_err());
     }
 
     #[test]
-    fn llama3_scaling_keeps_short_waves_and_slows_long_ones() {
-        let scaling = RotaryScaling::Llama3 { factor: 8.0, low: 1.0, high: 4.0, original: 8192.0 };
-        let plain = rotary_angles(128, 500_000.0, RotaryScaling::None);
-        let scaled = rotary_angles(128, 500_000.0, scaling);
-        assert_eq!(plain[0], scaled[0]);
-        assert_eq!(plain[63] / 8.0, scaled[63]);
-        assert!(plain.iter().zip(&scaled).all(|(p, s)| s <= p && *s >= p / 8.0));
+    fn llama3_scaling_only_scales_low_frequencies() {
+        let scaling = RopeScaling::Llama3 { factor: 8.0, low_freq_factor: 1.0, high_freq_factor: 4.0, original_context: 8192.0 };
+        let unscaled = compute_inv_freq(128, 500_000.0, RopeScaling::None);
+        let scaled = compute_inv_freq(128, 500_000.0, scaling);
+        assert_eq!(unscaled[0], scaled[0]);
+        assert_eq!(unscaled[63] / 8.0, scaled[63]);
+        assert!(unscaled.iter().zip(&scaled).all(|(p, s)| s <= p && *s >= p / 8.0));
     }
 }

@@ -1,10 +1,10 @@
 //! CPU backend options.
 
 
-/// Which version of the embedded engine's inner loops runs. All give the same bits.
+/// Kernel implementation. All choices produce bit-identical results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KernelChoice {
-    /// The fastest that this CPU has and that passes its self-check.
+    /// The fastest supported implementation that passes the self-check.
     #[default]
     Auto,
     /// AVX-512 with VNNI.
@@ -15,12 +15,12 @@ pub enum KernelChoice {
     Portable,
 }
 
-/// How the embedded engine rounds activations before it multiplies them with weights, per block of 32.
+/// Precision to which activations are quantized, in blocks of 32, before each matmul.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Activations {
-    /// Eight bits, as llama.cpp does: faster, and answers turn where two tokens are about equally likely.
+pub enum ActivationPrecision {
+    /// 8 bits, as in llama.cpp. Faster, but may change the top token when logits are close.
     Int8,
-    /// Sixteen bits: answers are those of unrounded activations, but for near-ties of less than 0.05.
+    /// 16 bits. Output matches unquantized activations unless the top logits are within 0.05.
     #[default]
     Int16,
 }
@@ -33,5 +33,5 @@ pub struct CpuOptions {
     /// Kernel implementation. Values other than `Auto` are for tests and benchmarks.
     pub kernel: KernelChoice,
     /// Activation precision in matrix multiplications.
-    pub activations: Activations,
+    pub activations: ActivationPrecision,
 }

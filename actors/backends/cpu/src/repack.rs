@@ -1,266 +1,255 @@
-//! Weights in the order the kernels read them.
+//! Repacks weights into the layout that the matmul kernels read.
 //!
-//! A matrix becomes panels of 16 rows; a panel is a run of blocks of 32 columns. One vector register holds four
-//! neighbouring columns of each row of a panel, so a kernel adds sixteen outputs side by side and never sums
-//! across a register: the order of every sum is the order of the blocks, whatever the register's width.
-//! Called by the loader and, for embedding rows, by the forward pass. Bounds: the arena is one allocation,
-//! its size known before it is made.
+//! A matrix is split into panels of 16 rows, and a panel into blocks of 32 columns. One vector
+//! holds four adjacent columns of every row, so kernels accumulate 16 outputs in parallel without
+//! horizontal sums. The reduction order is therefore independent of the register width.
 //!
 //! | form | bytes of one panel block | content |
 //! |---|---|---|
-//! | [`Form::Q4`] | 320 | 4 vectors of 64 (low nibbles: columns 8j..8j+4, high: 8j+4..8j+8), 16 scales f16, 16 offsets f16 |
-//! | [`Form::Q8`] | 544 | 8 vectors of 64 (columns 4j..4j+4), 16 scales f16 |
+//! | [`QuantFormat::Q4`] | 320 | 4 vectors of 64 (low nibbles: columns 8j..8j+4, high: 8j+4..8j+8), 16 scales f16, 16 offsets f16 |
+//! | [`QuantFormat::Q8`] | 544 | 8 vectors of 64 (columns 4j..4j+4), 16 scales f16 |
 
 use half::f16;
 use memmap2::MmapMut;
 
-use crate::thread_pool::Turn;
-use crate::quantization::BLOCK;
+use crate::thread_pool::PoolGuard;
+use crate::quantization::QUANT_BLOCK;
 use starling_engine::model_files::tensor_type::TensorType;
-use crate::quantization::eight_bit_block;
-use crate::quantization::four_bit_block;
+use crate::quantization::to_q8_block;
+use crate::quantization::to_q4_block;
 
 /// Rows of one panel.
 pub(crate) const PANEL_ROWS: usize = 16;
-/// Columns of a block that lie side by side in one vector.
-pub(crate) const STEP: usize = 4;
-/// Bytes of one vector: a step of every row.
-pub(crate) const VECTOR: usize = PANEL_ROWS * STEP;
-/// Bytes of the packed numbers of a [`Form::Q4`] panel block.
-pub(crate) const Q4_NUMBERS: usize = BLOCK * PANEL_ROWS / 2;
-/// Bytes of the numbers of a [`Form::Q8`] panel block.
-pub(crate) const Q8_NUMBERS: usize = BLOCK * PANEL_ROWS;
+/// Adjacent columns per vector.
+pub(crate) const STEP_COLUMNS: usize = 4;
+pub(crate) const VECTOR_BYTES: usize = PANEL_ROWS * STEP_COLUMNS;
+/// Bytes of quantized values in a Q4 panel block.
+pub(crate) const Q4_QUANT_BYTES: usize = QUANT_BLOCK * PANEL_ROWS / 2;
+/// Bytes of quantized values in a Q8 panel block.
+pub(crate) const Q8_QUANT_BYTES: usize = QUANT_BLOCK * PANEL_ROWS;
 /// Panels start on cache lines.
-const LINE: usize = 64;
+const CACHE_LINE_BYTES: usize = 64;
 
-/// How a panel stores its numbers.
+/// Quantization format of a panel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum QuantFormat {
     /// Four bits, scale and offset.
     Q4,
     /// Eight bits and a scale.
     Q8,
 }
 
-impl Form {
+impl QuantFormat {
     /// Bytes of one panel block.
     pub(crate) fn block_bytes(self) -> usize {
         match self {
-            Self::Q4 => Q4_NUMBERS + 4 * PANEL_ROWS,
-            Self::Q8 => Q8_NUMBERS + 2 * PANEL_ROWS,
+            Self::Q4 => Q4_QUANT_BYTES + 4 * PANEL_ROWS,
+            Self::Q8 => Q8_QUANT_BYTES + 2 * PANEL_ROWS,
         }
     }
 }
 
 /// A tensor to be repacked, still in its file.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Source<'a> {
-    /// Element type.
-    pub(crate) kind: TensorType,
+pub(crate) struct SourceTensor<'a> {
+    pub(crate) dtype: TensorType,
     /// Columns, a multiple of 32.
     pub(crate) cols: usize,
-    /// Rows.
     pub(crate) rows: usize,
-    /// `rows` rows of `kind.bytes_for(cols)` bytes.
+    /// `rows` rows of `dtype.bytes_for(cols)` bytes.
     pub(crate) data: &'a [u8],
-    /// Rotary halves to pairs: rows of one head in the file. `None` keeps the rows' order.
-    pub(crate) unrotate: Option<usize>,
+    /// Head size, if rows must be permuted from the half-split RoPE layout to the interleaved one.
+    pub(crate) rope_head_dim: Option<usize>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> SourceTensor<'a> {
     /// Row `index` of the repacked matrix; `None` past the end, where a panel is padded with zeros.
     fn row(&self, index: usize) -> Option<&'a [u8]> {
         if index >= self.rows {
             return None;
         }
-        // Hugging Face rotates element i with i + dim/2; here neighbours 2i and 2i + 1 are rotated.
-        let from = self.unrotate.map_or(index, |dim| {
+        // Hugging Face pairs element i with i + dim/2, while the kernels pair 2i with 2i + 1.
+        let source_row = self.rope_head_dim.map_or(index, |dim| {
             let (head, within) = (index / dim, index % dim);
             head * dim + within / 2 + within % 2 * (dim / 2)
         });
-        let len = self.kind.bytes_for(self.cols)?;
-        self.data.get(from * len..(from + 1) * len)
+        let len = self.dtype.row_bytes(self.cols)?;
+        self.data.get(source_row * len..(source_row + 1) * len)
     }
 
-    fn form(&self) -> Form {
-        if self.kind.is_four_bit() { Form::Q4 } else { Form::Q8 }
+    fn format(&self) -> QuantFormat {
+        if self.dtype.is_four_bit() { QuantFormat::Q4 } else { QuantFormat::Q8 }
     }
 }
 
-/// Where one panel lies in the arena.
+/// Byte range of a panel in the arena.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PanelRef {
-    /// First byte.
     offset: usize,
-    /// Bytes.
     len: usize,
-    /// How its numbers are stored.
-    form: Form,
+    format: QuantFormat,
 }
 
-/// One panel.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Panel<'a> {
-    /// How its numbers are stored.
-    pub(crate) form: Form,
+    pub(crate) format: QuantFormat,
     /// Whole blocks.
     pub(crate) bytes: &'a [u8],
 }
 
 /// A matrix, as panels in the arena.
 #[derive(Debug, Clone)]
-pub(crate) struct Matrix {
+pub(crate) struct PackedMatrix {
     /// In row order.
     pub(crate) panels: Vec<PanelRef>,
-    /// Rows with a meaning; the last panel may have more, all zero.
+    /// Row count, excluding the last panel's zero padding.
     pub(crate) rows: usize,
 }
 
-/// All panels of a model.
+/// One allocation that holds all panels of a model.
 #[derive(Debug)]
-pub(crate) struct Arena(MmapMut);
+pub(crate) struct WeightArena(MmapMut);
 
-impl Arena {
-    /// A panel.
+impl WeightArena {
     pub(crate) fn panel(&self, panel: PanelRef) -> Panel<'_> {
-        Panel { form: panel.form, bytes: &self.0[panel.offset..panel.offset + panel.len] }
+        Panel { format: panel.format, bytes: &self.0[panel.offset..panel.offset + panel.len] }
     }
 
-    /// Weight row `row` of `matrix` as f32; `out` has as many places as the matrix has columns.
-    pub(crate) fn row(&self, matrix: &Matrix, row: usize, out: &mut [f32]) {
-        let panel = self.panel(matrix.panels[row / PANEL_ROWS]);
-        let lane = row % PANEL_ROWS;
-        let blocks = panel.bytes.chunks_exact(panel.form.block_bytes());
-        for (block, out) in blocks.zip(out.chunks_exact_mut(BLOCK)) {
-            let half = |at: usize| f16::from_le_bytes([block[at], block[at + 1]]).to_f32();
+    /// `out` must have one element per matrix column.
+    pub(crate) fn dequantize_row(&self, matrix: &PackedMatrix, dequantize_row: usize, out: &mut [f32]) {
+        let panel = self.panel(matrix.panels[dequantize_row / PANEL_ROWS]);
+        let lane = dequantize_row % PANEL_ROWS;
+        let blocks = panel.bytes.chunks_exact(panel.format.block_bytes());
+        for (block, out) in blocks.zip(out.chunks_exact_mut(QUANT_BLOCK)) {
+            let read_f16 = |pos: usize| f16::from_le_bytes([block[pos], block[pos + 1]]).to_f32();
             for (i, value) in out.iter_mut().enumerate() {
-                let (step, within) = (i / STEP, lane * STEP + i % STEP);
-                *value = match panel.form {
-                    Form::Q4 => {
-                        let pair = block[step / 2 * VECTOR + within];
-                        let number = if step.is_multiple_of(2) { pair & 15 } else { pair >> 4 };
-                        let scale = half(Q4_NUMBERS + 2 * lane);
-                        f32::from(number) * scale + half(Q4_NUMBERS + 2 * (PANEL_ROWS + lane))
+                let (step, within) = (i / STEP_COLUMNS, lane * STEP_COLUMNS + i % STEP_COLUMNS);
+                *value = match panel.format {
+                    QuantFormat::Q4 => {
+                        let pair = block[step / 2 * VECTOR_BYTES + within];
+                        let quant = if step.is_multiple_of(2) { pair & 15 } else { pair >> 4 };
+                        let scale = read_f16(Q4_QUANT_BYTES + 2 * lane);
+                        f32::from(quant) * scale + read_f16(Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane))
                     }
-                    Form::Q8 => f32::from(block[step * VECTOR + within] as i8) * half(Q8_NUMBERS + 2 * lane),
+                    QuantFormat::Q8 => f32::from(block[step * VECTOR_BYTES + within] as i8) * read_f16(Q8_QUANT_BYTES + 2 * lane),
                 };
             }
         }
     }
 }
 
-/// Plans the arena first, fills it afterwards.
+/// Lays out all panels, then allocates and fills the arena.
 #[derive(Debug, Default)]
-pub(crate) struct Packer<'a> {
-    /// What fills each panel: tensor and first row.
-    fills: Vec<(PanelRef, Source<'a>, usize)>,
+pub(crate) struct WeightPacker<'a> {
+    /// Destination, source tensor and first row of each panel.
+    pending_panels: Vec<(PanelRef, SourceTensor<'a>, usize)>,
     bytes: usize,
 }
 
-impl<'a> Packer<'a> {
-    /// Plans the rows of `sources` one after the other. All have equal columns; all but the last have rows in
-    /// multiples of 16.
-    pub(crate) fn stack(&mut self, sources: &[Source<'a>]) -> Matrix {
-        let mut matrix = Matrix { panels: Vec::new(), rows: 0 };
+impl<'a> WeightPacker<'a> {
+    /// Concatenates `sources` by rows. Column counts must match, and all row counts but the last
+    /// must be multiples of 16.
+    pub(crate) fn stack(&mut self, sources: &[SourceTensor<'a>]) -> PackedMatrix {
+        let mut matrix = PackedMatrix { panels: Vec::new(), rows: 0 };
         for source in sources {
             for first in (0..source.rows).step_by(PANEL_ROWS) {
-                matrix.panels.push(self.place(*source, first));
+                matrix.panels.push(self.reserve_panel(*source, first));
             }
             matrix.rows += source.rows;
         }
         matrix
     }
 
-    /// Plans two tensors of equal shape as groups of four panels: 32 rows of `a`, then the same 32 of `b`.
-    pub(crate) fn interleave(&mut self, a: Source<'a>, b: Source<'a>) -> Matrix {
-        let mut matrix = Matrix { panels: Vec::new(), rows: a.rows + b.rows };
+    /// Interleaves two tensors of equal shape: 32 rows of `a`, then the same 32 rows of `b`.
+    pub(crate) fn interleave(&mut self, a: SourceTensor<'a>, b: SourceTensor<'a>) -> PackedMatrix {
+        let mut matrix = PackedMatrix { panels: Vec::new(), rows: a.rows + b.rows };
         for first in (0..a.rows).step_by(2 * PANEL_ROWS) {
             for source in [a, b] {
-                matrix.panels.push(self.place(source, first));
-                matrix.panels.push(self.place(source, first + PANEL_ROWS));
+                matrix.panels.push(self.reserve_panel(source, first));
+                matrix.panels.push(self.reserve_panel(source, first + PANEL_ROWS));
             }
         }
         matrix
     }
 
-    fn place(&mut self, source: Source<'a>, first: usize) -> PanelRef {
-        let form = source.form();
-        let panel = PanelRef { offset: self.bytes, len: form.block_bytes() * (source.cols / BLOCK), form };
-        self.bytes = (self.bytes + panel.len).next_multiple_of(LINE);
-        self.fills.push((panel, source, first));
+    fn reserve_panel(&mut self, source: SourceTensor<'a>, first: usize) -> PanelRef {
+        let format = source.format();
+        let panel = PanelRef { offset: self.bytes, len: format.block_bytes() * (source.cols / QUANT_BLOCK), format };
+        self.bytes = (self.bytes + panel.len).next_multiple_of(CACHE_LINE_BYTES);
+        self.pending_panels.push((panel, source, first));
         panel
     }
 
-    /// Repacks everything on the pool; `progress` hears the share done.
-    pub(crate) fn pack(self, turn: &mut Turn<'_>, progress: &mut dyn FnMut(f32)) -> Result<Arena, String> {
-        let mut map = MmapMut::map_anon(self.bytes.max(1)).map_err(|e| format!("no memory for the weights: {e}"))?;
+    /// Fills the arena in parallel and reports the completed fraction to `progress`.
+    pub(crate) fn pack(self, pool: &mut PoolGuard<'_>, progress: &mut dyn FnMut(f32)) -> Result<WeightArena, String> {
+        let mut map = MmapMut::map_anon(self.bytes.max(1)).map_err(|e| format!("failed to allocate memory for weights: {e}"))?;
         #[cfg(target_os = "linux")]
         if let Err(error) = map.advise(memmap2::Advice::HugePage) {
-            tracing::debug!(%error, "no huge pages for the weights; decoding is a little slower");
+            tracing::debug!(%error, "huge pages are unavailable for weights; decoding will be slightly slower");
         }
-        // Slices are cut apart here so that tasks write without sharing.
+        // Split the arena into disjoint slices for the tasks.
         let mut rest: &mut [u8] = &mut map;
-        let mut at = 0;
-        let mut slices = Vec::with_capacity(self.fills.len());
-        for (panel, source, first) in &self.fills {
-            let (_, tail) = std::mem::take(&mut rest).split_at_mut(panel.offset - at);
+        let mut pos = 0;
+        let mut slices = Vec::with_capacity(self.pending_panels.len());
+        for (panel, source, first) in &self.pending_panels {
+            let (_, tail) = std::mem::take(&mut rest).split_at_mut(panel.offset - pos);
             let (slice, tail) = tail.split_at_mut(panel.len);
             slices.push(std::sync::Mutex::new((slice, *source, *first)));
-            (rest, at) = (tail, panel.offset + panel.len);
+            (rest, pos) = (tail, panel.offset + panel.len);
         }
-        const ROUNDS: usize = 16;
-        let round = slices.len().div_ceil(ROUNDS).max(1);
-        let rounds = slices.len().div_ceil(round);
-        for (done, slices) in slices.chunks(round).enumerate() {
-            turn.run(slices.len().div_ceil(8), &|_, task| {
+        const PROGRESS_STEPS: usize = 16;
+        let panels_per_round = slices.len().div_ceil(PROGRESS_STEPS).max(1);
+        let rounds = slices.len().div_ceil(panels_per_round);
+        for (done, slices) in slices.chunks(panels_per_round).enumerate() {
+            pool.run(slices.len().div_ceil(8), &|_, task| {
                 for slice in slices.iter().skip(task * 8).take(8) {
                     let mut guard = slice.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
                     let (slice, source, first) = &mut *guard;
-                    fill(slice, source, *first);
+                    fill_panel(slice, source, *first);
                 }
             })
             .map_err(|e| e.to_string())?;
             progress((done + 1) as f32 / rounds as f32);
         }
         drop(slices);
-        Ok(Arena(map))
+        Ok(WeightArena(map))
     }
 }
 
 /// Writes the panel of rows `first..first + 16`.
-fn fill(panel: &mut [u8], source: &Source<'_>, first: usize) {
-    let form = source.form();
+fn fill_panel(panel: &mut [u8], source: &SourceTensor<'_>, first: usize) {
+    let format = source.format();
     for lane in 0..PANEL_ROWS {
-        // Memory from the system is zero: a missing row stays zero.
+        // Anonymous mappings are zeroed, so padding rows need no writes.
         let Some(row) = source.row(first + lane) else { continue };
-        for (index, block) in panel.chunks_exact_mut(form.block_bytes()).enumerate() {
-            match form {
-                Form::Q4 => fill_q4(block, lane, source.kind, row, index),
-                Form::Q8 => fill_q8(block, lane, source.kind, row, index),
+        for (index, block) in panel.chunks_exact_mut(format.block_bytes()).enumerate() {
+            match format {
+                QuantFormat::Q4 => fill_q4(block, lane, source.dtype, row, index),
+                QuantFormat::Q8 => fill_q8(block, lane, source.dtype, row, index),
             }
         }
     }
 }
 
-fn fill_q4(block: &mut [u8], lane: usize, kind: TensorType, row: &[u8], index: usize) {
-    let weights = four_bit_block(kind, row, index);
-    for (pair, numbers) in weights.numbers.chunks_exact(2 * STEP).enumerate() {
-        let out = &mut block[pair * VECTOR + lane * STEP..][..STEP];
-        for i in 0..STEP {
-            out[i] = numbers[i] | numbers[STEP + i] << 4;
+fn fill_q4(block: &mut [u8], lane: usize, dtype: TensorType, row: &[u8], index: usize) {
+    let weights = to_q4_block(dtype, row, index);
+    for (pair, quants) in weights.quants.chunks_exact(2 * STEP_COLUMNS).enumerate() {
+        let out = &mut block[pair * VECTOR_BYTES + lane * STEP_COLUMNS..][..STEP_COLUMNS];
+        for i in 0..STEP_COLUMNS {
+            out[i] = quants[i] | quants[STEP_COLUMNS + i] << 4;
         }
     }
-    block[Q4_NUMBERS + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
-    block[Q4_NUMBERS + 2 * (PANEL_ROWS + lane)..][..2].copy_from_slice(&weights.offset.to_le_bytes());
+    block[Q4_QUANT_BYTES + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
+    block[Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane)..][..2].copy_from_slice(&weights.offset.to_le_bytes());
 }
 
-fn fill_q8(block: &mut [u8], lane: usize, kind: TensorType, row: &[u8], index: usize) {
-    let weights = eight_bit_block(kind, row, index);
-    for (step, numbers) in weights.numbers.chunks_exact(STEP).enumerate() {
-        let out = &mut block[step * VECTOR + lane * STEP..][..STEP];
-        for i in 0..STEP {
-            out[i] = numbers[i] as u8;
+fn fill_q8(block: &mut [u8], lane: usize, dtype: TensorType, row: &[u8], index: usize) {
+    let weights = to_q8_block(dtype, row, index);
+    for (step, quants) in weights.quants.chunks_exact(STEP_COLUMNS).enumerate() {
+        let out = &mut block[step * VECTOR_BYTES + lane * STEP_COLUMNS..][..STEP_COLUMNS];
+        for i in 0..STEP_COLUMNS {
+            out[i] = quants[i] as u8;
         }
     }
-    block[Q8_NUMBERS + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
+    block[Q8_QUANT_BYTES + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
 }

@@ -1,10 +1,8 @@
-//! The threads that compute, shared by all engines of one loaded model.
+//! Fork-join thread pool shared by all engines of a model.
 //!
-//! An engine takes a [`Turn`], in order of arrival, and has every thread for one step: two workers on two cores
-//! never run four threads. Within a turn, [`Turn::run`] forks a job into numbered tasks and returns when all
-//! are done; the caller computes too. A thread between two jobs spins for a moment, then parks.
-//! Called by the forward pass and the repacker. Never: leaves a thread behind; dropping the pool joins them all.
-//! Bounds: one job at a time. If a task panics: the job ends, [`Turn::run`] says so, the pool stays usable.
+//! Engines acquire the whole pool for one step, in FIFO order, so cores are never oversubscribed.
+//! The calling thread also runs tasks. Idle threads spin briefly, then park. A panicking task fails
+//! its job but leaves the pool usable.
 
 use std::panic::AssertUnwindSafe;
 use std::panic::catch_unwind;
@@ -28,11 +26,11 @@ use starling_engine::stall::CHECK_INTERVAL;
 use starling_engine::stall::report_progress;
 
 /// Spins of an idle thread before it parks: about 50 µs, longer than any gap within a step.
-const SPINS: u32 = 3_000;
-/// Spins between two looks at whether the other threads run at all.
+const SPINS_BEFORE_PARK: u32 = 3_000;
+/// The caller yields this often while waiting, in case a worker thread was descheduled.
 const SPINS_BEFORE_YIELD: u32 = 500;
 
-/// A task panicked; its job's results are void.
+/// A task panicked, so the job's results are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a compute task panicked")]
 pub(crate) struct TaskPanicked;
@@ -40,12 +38,12 @@ pub(crate) struct TaskPanicked;
 /// A job: `(thread index, task index)`.
 type Job<'a> = dyn Fn(usize, usize) + Sync + 'a;
 
-/// A job as two words, readable by threads that may come too late for it.
-struct Shared {
-    /// Tasks of the current job in the upper half, the next one to start in the lower.
-    /// Both in one word: a late thread can never start a task of one job with the count of another.
+/// State shared with the worker threads, which may wake after a job has finished.
+struct PoolState {
+    /// Task count in the upper 32 bits and next task index in the lower. Sharing one atomic
+    /// prevents a late thread from pairing one job's index with another job's count.
     state: AtomicU64,
-    /// Address of the `&Job` on the stack of the thread in [`Turn::run`].
+    /// Address of the `&Job` on the stack of the thread in [`PoolGuard::run`].
     job: AtomicPtr<()>,
     finished: AtomicUsize,
     /// Jobs started since the pool was created.
@@ -53,36 +51,36 @@ struct Shared {
     panicked: AtomicBool,
     stopping: AtomicBool,
     parked: AtomicUsize,
-    queue: Mutex<Queue>,
-    turn_over: Condvar,
+    queue: Mutex<FifoLock>,
+    released: Condvar,
 }
 
-/// A ticket lock: engines step in the order in which they asked.
+/// Ticket lock that grants the pool in arrival order.
 #[derive(Default)]
-struct Queue {
+struct FifoLock {
     next: u64,
     serving: u64,
 }
 
-/// The threads. Dropping it stops and joins them.
-pub(crate) struct Pool {
-    shared: Arc<Shared>,
+/// Dropping the pool stops and joins its threads.
+pub(crate) struct ThreadPool {
+    shared: Arc<PoolState>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl std::fmt::Debug for Pool {
+impl std::fmt::Debug for ThreadPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pool").field("threads", &self.width()).finish()
+        f.debug_struct("ThreadPool").field("threads", &self.num_threads()).finish()
     }
 }
 
-impl Pool {
-    /// A pool in which `width` threads compute, the caller among them; 0 means one per core. Threads that
-    /// cannot be started are done without.
-    pub(crate) fn new(width: usize) -> Self {
+impl ThreadPool {
+    /// `num_threads` includes the caller, and 0 means one per core. The pool is smaller if spawning
+    /// fails.
+    pub(crate) fn new(num_threads: usize) -> Self {
         let cores = || thread::available_parallelism().map_or(1, usize::from);
-        let width = if width == 0 { cores() } else { width };
-        let shared = Arc::new(Shared {
+        let num_threads = if num_threads == 0 { cores() } else { num_threads };
+        let shared = Arc::new(PoolState {
             state: AtomicU64::new(0),
             job: AtomicPtr::new(std::ptr::null_mut()),
             finished: AtomicUsize::new(0),
@@ -90,112 +88,114 @@ impl Pool {
             panicked: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             parked: AtomicUsize::new(0),
-            queue: Mutex::new(Queue::default()),
-            turn_over: Condvar::new(),
+            queue: Mutex::new(FifoLock::default()),
+            released: Condvar::new(),
         });
-        let threads = (1..width).map_while(|index| {
+        let threads = (1..num_threads).map_while(|index| {
             let shared = Arc::clone(&shared);
-            let spawned = thread::Builder::new().name(format!("compute-{index}")).spawn(move || shared.serve(index));
-            spawned.inspect_err(|error| tracing::warn!(%error, "computing with fewer threads")).ok()
+            let spawned = thread::Builder::new().name(format!("compute-{index}")).spawn(move || shared.worker_loop(index));
+            spawned.inspect_err(|error| tracing::warn!(%error, "failed to spawn compute thread; continuing with fewer threads")).ok()
         });
         let threads = threads.collect();
         Self { shared, threads }
     }
 
-    /// Threads that compute, the caller among them.
-    pub(crate) fn width(&self) -> usize {
+    /// Includes the calling thread.
+    pub(crate) fn num_threads(&self) -> usize {
         self.threads.len() + 1
     }
 
-    /// Waits until the pool is free and takes all of it.
-    pub(crate) fn turn(&self) -> Turn<'_> {
+    /// Blocks until the caller has exclusive use of the pool.
+    pub(crate) fn acquire(&self) -> PoolGuard<'_> {
         let mut queue = self.shared.lock();
-        let ticket = queue.next;
+        let position = queue.next;
         queue.next += 1;
-        while queue.serving != ticket {
+        while queue.serving != position {
             let jobs_before = self.shared.jobs_started.load(Ordering::Relaxed);
-            queue = self.shared.turn_over.wait_timeout(queue, CHECK_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
+            queue = self.shared.released.wait_timeout(queue, CHECK_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
             // Waiting behind another engine's long step is not a stall.
             if self.shared.jobs_started.load(Ordering::Relaxed) != jobs_before {
                 report_progress();
             }
         }
-        Turn { pool: self }
+        PoolGuard { pool: self }
     }
 }
 
-impl Drop for Pool {
+impl Drop for ThreadPool {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
             thread.thread().unpark();
             if thread.join().is_err() {
-                tracing::error!("a compute thread ended by panic");
+                tracing::error!("compute thread panicked");
             }
         }
     }
 }
 
-/// A model's current pool. A hung engine never ends its [`Turn`], so recovery needs a new pool.
+/// A model's current pool. A hung engine never drops its [`PoolGuard`], so recovery needs a new
+/// pool.
 #[derive(Debug)]
-pub(crate) struct ReplaceablePool(Mutex<Arc<Pool>>);
+pub(crate) struct ReplaceablePool(Mutex<Arc<ThreadPool>>);
 
 impl ReplaceablePool {
-    pub(crate) fn new(pool: Pool) -> Self {
+    pub(crate) fn new(pool: ThreadPool) -> Self {
         Self(Mutex::new(Arc::new(pool)))
     }
 
-    pub(crate) fn current(&self) -> Arc<Pool> {
+    pub(crate) fn current(&self) -> Arc<ThreadPool> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Starts new threads. The old ones exit when the last step that uses them returns.
     pub(crate) fn replace(&self) {
         let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *pool = Arc::new(Pool::new(pool.width()));
+        *pool = Arc::new(ThreadPool::new(pool.num_threads()));
     }
 }
 
-/// The pool, for one step of one engine.
-pub(crate) struct Turn<'a> {
-    pool: &'a Pool,
+/// Exclusive access to the pool for one engine step.
+pub(crate) struct PoolGuard<'a> {
+    pool: &'a ThreadPool,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for PoolGuard<'_> {
     fn drop(&mut self) {
         self.pool.shared.lock().serving += 1;
-        self.pool.shared.turn_over.notify_all();
+        self.pool.shared.released.notify_all();
     }
 }
 
-impl Turn<'_> {
-    /// Threads that compute.
-    pub(crate) fn width(&self) -> usize {
-        self.pool.width()
+impl PoolGuard<'_> {
+    pub(crate) fn num_threads(&self) -> usize {
+        self.pool.num_threads()
     }
 
-    /// Runs `job` once for every task index below `tasks`, each on some thread; returns when all are done.
+    /// Runs `job` once for every task index below `tasks`, each on some thread; returns when all
+    /// are done.
     ///
-    /// Takes `&mut self` because the pool has one job slot: a nested or concurrent call would leave it dangling.
+    /// Takes `&mut self` because the pool has one job slot: a nested or concurrent call would leave
+    /// it dangling.
     pub(crate) fn run(&mut self, tasks: usize, job: &Job<'_>) -> Result<(), TaskPanicked> {
         let shared = &*self.pool.shared;
         shared.jobs_started.fetch_add(1, Ordering::Relaxed);
         report_progress();
         if tasks <= 1 || self.pool.threads.is_empty() {
-            let all = || (0..tasks).for_each(|task| job(0, task));
-            return catch_unwind(AssertUnwindSafe(all)).map_err(|_| TaskPanicked);
+            let run_inline = || (0..tasks).for_each(|task| job(0, task));
+            return catch_unwind(AssertUnwindSafe(run_inline)).map_err(|_| TaskPanicked);
         }
         assert!(tasks < u32::MAX as usize / 2, "a job's task count must fit in 31 bits");
         shared.finished.store(0, Ordering::Relaxed);
         shared.panicked.store(false, Ordering::Relaxed);
-        let address: *const &Job<'_> = &job;
-        shared.job.store(address.cast_mut().cast(), Ordering::Relaxed);
+        let job_ptr: *const &Job<'_> = &job;
+        shared.job.store(job_ptr.cast_mut().cast(), Ordering::Relaxed);
         shared.state.store((tasks as u64) << 32, Ordering::Release);
         fence(Ordering::SeqCst);
         if shared.parked.load(Ordering::SeqCst) > 0 {
             self.pool.threads.iter().for_each(|thread| thread.thread().unpark());
         }
-        shared.help(0);
+        shared.run_tasks(0);
         let mut spins = 0u32;
         while shared.finished.load(Ordering::Acquire) < tasks {
             spins += 1;
@@ -205,8 +205,8 @@ impl Turn<'_> {
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+impl PoolState {
+    fn lock(&self) -> MutexGuard<'_, FifoLock> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -216,17 +216,18 @@ impl Shared {
     }
 
     /// Computes tasks of the current job until none is left to start.
-    fn help(&self, index: usize) {
+    fn run_tasks(&self, index: usize) {
         while self.has_work() {
             let state = self.state.fetch_add(1, Ordering::AcqRel);
             let (tasks, task) = (state >> 32, state & 0xFFFF_FFFF);
             if task >= tasks {
                 return;
             }
-            let address: *const &Job<'_> = self.job.load(Ordering::Relaxed).cast_const().cast();
-            // SAFETY: this task was started and is not finished, so `Turn::run` has not returned: the reference
-            // on its stack is alive. It was stored before `state`, which was read with acquire.
-            let job: &Job<'_> = unsafe { *address };
+            let job_ptr: *const &Job<'_> = self.job.load(Ordering::Relaxed).cast_const().cast();
+            // SAFETY: this task is claimed but unfinished, so `PoolGuard::run` has not returned and
+            // the reference on its stack is alive. The pointer was stored before `state`, which was
+            // read with acquire ordering.
+            let job: &Job<'_> = unsafe { *job_ptr };
             if catch_unwind(AssertUnwindSafe(|| job(index, task as usize))).is_err() {
                 self.panicked.store(true, Ordering::Relaxed);
             }
@@ -234,20 +235,20 @@ impl Shared {
         }
     }
 
-    /// The life of one thread.
-    fn serve(&self, index: usize) {
+    fn worker_loop(&self, index: usize) {
         while !self.stopping.load(Ordering::SeqCst) {
-            self.help(index);
-            let worked = (0..SPINS).any(|_| {
+            self.run_tasks(index);
+            let found_work = (0..SPINS_BEFORE_PARK).any(|_| {
                 std::hint::spin_loop();
                 self.has_work()
             });
-            if worked {
+            if found_work {
                 continue;
             }
             self.parked.fetch_add(1, Ordering::SeqCst);
             fence(Ordering::SeqCst);
-            // Looked at again after `parked` is visible: a job published in between is seen here or unparks us.
+            // Recheck after publishing `parked`: a concurrent job is either seen here or unparks
+            // this thread.
             if !self.has_work() && !self.stopping.load(Ordering::SeqCst) {
                 thread::park();
             }
@@ -263,18 +264,18 @@ mod tests {
 
     #[test]
     fn long_step_reports_progress_for_running_and_waiting_engines() {
-        let pool = Pool::new(1);
+        let pool = ThreadPool::new(1);
         let running = Heartbeat::default();
         let waiting = Heartbeat::default();
         running.attach_to_current_thread();
         thread::scope(|scope| {
-            let mut turn = pool.turn();
+            let mut guard = pool.acquire();
             scope.spawn(|| {
                 waiting.attach_to_current_thread();
-                drop(pool.turn());
+                drop(pool.acquire());
             });
             while waiting.count() == 0 {
-                turn.run(1, &|_, _| thread::yield_now()).unwrap();
+                guard.run(1, &|_, _| thread::yield_now()).unwrap();
             }
         });
         assert!(running.count() > 0);
@@ -282,54 +283,54 @@ mod tests {
 
     #[test]
     fn replaced_pool_runs_while_a_hung_engine_holds_the_old_one() {
-        let pool = ReplaceablePool::new(Pool::new(2));
+        let pool = ReplaceablePool::new(ThreadPool::new(2));
         let old = pool.current();
-        let _hung = old.turn();
+        let _hung = old.acquire();
         pool.replace();
-        assert_eq!(pool.current().turn().run(4, &|_, _| {}), Ok(()));
+        assert_eq!(pool.current().acquire().run(4, &|_, _| {}), Ok(()));
     }
 
     #[test]
-    fn every_task_runs_once_whatever_the_width() {
-        for width in [1, 2, 5] {
-            let pool = Pool::new(width);
-            let mut turn = pool.turn();
+    fn each_task_runs_once_for_any_thread_count() {
+        for num_threads in [1, 2, 5] {
+            let pool = ThreadPool::new(num_threads);
+            let mut guard = pool.acquire();
             for round in 0..if cfg!(miri) { 20 } else { 300usize } {
                 let tasks = round % 17;
                 let counts: Vec<AtomicUsize> = (0..tasks).map(|_| AtomicUsize::new(0)).collect();
-                turn.run(tasks, &|_, task| {
+                guard.run(tasks, &|_, task| {
                     counts[task].fetch_add(1, Ordering::Relaxed);
                 })
                 .unwrap();
-                assert!(counts.iter().all(|count| count.load(Ordering::Relaxed) == 1), "width {width} round {round}");
+                assert!(counts.iter().all(|count| count.load(Ordering::Relaxed) == 1), "width {num_threads} round {round}");
             }
         }
     }
 
     #[test]
-    fn a_panicking_task_ends_its_job_and_nothing_else() {
-        let pool = Pool::new(2);
-        let mut turn = pool.turn();
-        let job = |_: usize, task: usize| assert!(task != 3, "task 3 fails by intent");
-        assert_eq!(turn.run(8, &job), Err(TaskPanicked));
-        assert_eq!(turn.run(3, &job), Ok(()));
+    fn task_panic_fails_only_its_job() {
+        let pool = ThreadPool::new(2);
+        let mut guard = pool.acquire();
+        let job = |_: usize, task: usize| assert!(task != 3, "injected panic in task 3");
+        assert_eq!(guard.run(8, &job), Err(TaskPanicked));
+        assert_eq!(guard.run(3, &job), Ok(()));
     }
 
     #[test]
-    fn engines_take_turns() {
-        let pool = Pool::new(2);
+    fn pool_access_is_exclusive() {
+        let pool = ThreadPool::new(2);
         let total = AtomicUsize::new(0);
         thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for _ in 0..50 {
-                        let mut turn = pool.turn();
+                        let mut guard = pool.acquire();
                         let before = total.load(Ordering::Relaxed);
-                        turn.run(4, &|_, _| {
+                        guard.run(4, &|_, _| {
                             total.fetch_add(1, Ordering::Relaxed);
                         })
                         .unwrap();
-                        assert_eq!(total.load(Ordering::Relaxed), before + 4, "two turns overlapped");
+                        assert_eq!(total.load(Ordering::Relaxed), before + 4, "two guards were held at once");
                     }
                 });
             }

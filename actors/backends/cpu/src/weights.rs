@@ -1,20 +1,17 @@
-//! The weights of a Llama model, repacked, and how they are found in a file.
-//!
-//! Called by the loader with a [`Tensors`]: GGUF and Hugging Face folders name and order tensors differently, the
-//! rest is the same. Never: keeps a reference into the file.
+//! Looks up, validates and repacks Llama weights, independent of the checkpoint format.
 
-use crate::thread_pool::Turn;
+use crate::thread_pool::PoolGuard;
 use crate::llama_config::LlamaConfig;
-use crate::quantization::dequantized_row;
-use crate::repack::Arena;
-use crate::repack::Matrix;
+use crate::quantization::dequantize_row;
+use crate::repack::WeightArena;
+use crate::repack::PackedMatrix;
 use crate::repack::PANEL_ROWS;
-use crate::repack::Packer;
-use crate::repack::Source;
+use crate::repack::WeightPacker;
+use crate::repack::SourceTensor;
 
-/// The tensors of a model by the part they play.
+/// Format-independent tensor name. The payload is the layer index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum TensorId {
     Embedding,
     Output,
     OutputNorm,
@@ -29,109 +26,107 @@ pub(crate) enum Part {
     Down(usize),
 }
 
-/// A file with tensors.
-pub(crate) trait Tensors: Sync {
-    /// The tensor that plays `part`, `None` when the file has none.
-    fn find(&self, part: Part) -> Result<Option<Source<'_>>, String>;
-    /// The name of `part` in this kind of file, for messages.
-    fn name(&self, part: Part) -> String;
+/// Tensor lookup for one checkpoint format.
+pub(crate) trait TensorProvider: Sync {
+    /// Returns `None` if the checkpoint has no such tensor.
+    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, String>;
+    /// Returns the tensor's name in this format.
+    fn name(&self, id: TensorId) -> String;
 }
 
-/// One layer.
 #[derive(Debug)]
-pub(crate) struct Layer {
+pub(crate) struct LayerWeights {
     pub(crate) attention_norm: Vec<f32>,
     /// Queries, keys and values, stacked.
-    pub(crate) qkv: Matrix,
-    pub(crate) attention_out: Matrix,
+    pub(crate) qkv: PackedMatrix,
+    pub(crate) attention_out: PackedMatrix,
     pub(crate) ffn_norm: Vec<f32>,
     /// Groups of 32 gate rows and 32 up rows.
-    pub(crate) gate_up: Matrix,
-    pub(crate) down: Matrix,
+    pub(crate) gate_up: PackedMatrix,
+    pub(crate) down: PackedMatrix,
 }
 
-/// All weights.
 #[derive(Debug)]
 pub(crate) struct Weights {
-    pub(crate) arena: Arena,
-    pub(crate) embedding: Matrix,
-    /// `None` when the embedding is the output matrix too.
-    pub(crate) output: Option<Matrix>,
+    pub(crate) arena: WeightArena,
+    pub(crate) embedding: PackedMatrix,
+    /// `None` if the embeddings are tied.
+    pub(crate) output: Option<PackedMatrix>,
     pub(crate) output_norm: Vec<f32>,
-    pub(crate) layers: Vec<Layer>,
+    pub(crate) layers: Vec<LayerWeights>,
 }
 
 impl Weights {
-    /// The matrix that gives logits.
-    pub(crate) fn output(&self) -> &Matrix {
+    /// Returns the LM head.
+    pub(crate) fn output(&self) -> &PackedMatrix {
         self.output.as_ref().unwrap_or(&self.embedding)
     }
 }
 
 /// Looks tensors up and checks their shapes.
-struct Finder<'a> {
-    tensors: &'a dyn Tensors,
+struct TensorLoader<'a> {
+    tensors: &'a dyn TensorProvider,
 }
 
-impl<'a> Finder<'a> {
-    fn optional(&self, part: Part, rows: usize, cols: usize) -> Result<Option<Source<'a>>, String> {
-        let Some(source) = self.tensors.find(part)? else { return Ok(None) };
-        let name = self.tensors.name(part);
+impl<'a> TensorLoader<'a> {
+    fn optional(&self, id: TensorId, rows: usize, cols: usize) -> Result<Option<SourceTensor<'a>>, String> {
+        let Some(source) = self.tensors.find(id)? else { return Ok(None) };
+        let name = self.tensors.name(id);
         if (source.rows, source.cols) != (rows, cols) {
             let (r, c) = (source.rows, source.cols);
-            return Err(format!("tensor {name:?} is {r} × {c}, the model's shape needs {rows} × {cols}"));
+            return Err(format!("tensor {name:?} has shape {r} × {c}, expected {rows} × {cols}"));
         }
-        let needed = source.kind.bytes_for(cols).and_then(|row| row.checked_mul(rows));
+        let needed = source.dtype.row_bytes(cols).and_then(|row| row.checked_mul(rows));
         if needed != Some(source.data.len()) {
-            return Err(format!("tensor {name:?} has {} bytes, its shape needs {needed:?}", source.data.len()));
+            return Err(format!("tensor {name:?} has {} bytes, expected {needed:?}", source.data.len()));
         }
         Ok(Some(source))
     }
 
-    fn matrix(&self, part: Part, rows: usize, cols: usize) -> Result<Source<'a>, String> {
-        let missing = || format!("tensor {:?} is missing", self.tensors.name(part));
-        self.optional(part, rows, cols)?.ok_or_else(missing)
+    fn matrix(&self, id: TensorId, rows: usize, cols: usize) -> Result<SourceTensor<'a>, String> {
+        let missing = || format!("tensor {:?} is missing", self.tensors.name(id));
+        self.optional(id, rows, cols)?.ok_or_else(missing)
     }
 
-    fn vector(&self, part: Part, len: usize) -> Result<Vec<f32>, String> {
-        let source = self.matrix(part, 1, len)?;
-        Ok(dequantized_row(source.kind, source.data, len))
+    fn vector(&self, id: TensorId, len: usize) -> Result<Vec<f32>, String> {
+        let source = self.matrix(id, 1, len)?;
+        Ok(dequantize_row(source.dtype, source.data, len))
     }
 
-    fn layer(&self, packer: &mut Packer<'a>, config: &LlamaConfig, index: usize) -> Result<Layer, String> {
-        let (hidden, ffn) = (config.hidden, config.ffn);
-        let (q, kv) = (config.q_width(), config.kv_width());
+    fn layer(&self, packer: &mut WeightPacker<'a>, config: &LlamaConfig, index: usize) -> Result<LayerWeights, String> {
+        let (hidden, ffn) = (config.hidden_size, config.intermediate_size);
+        let (q, kv) = (config.q_size(), config.kv_size());
         let qkv = [
-            self.matrix(Part::Query(index), q, hidden)?,
-            self.matrix(Part::Key(index), kv, hidden)?,
-            self.matrix(Part::Value(index), kv, hidden)?,
+            self.matrix(TensorId::Query(index), q, hidden)?,
+            self.matrix(TensorId::Key(index), kv, hidden)?,
+            self.matrix(TensorId::Value(index), kv, hidden)?,
         ];
-        let (gate, up) = (self.matrix(Part::Gate(index), ffn, hidden)?, self.matrix(Part::Up(index), ffn, hidden)?);
-        Ok(Layer {
-            attention_norm: self.vector(Part::AttentionNorm(index), hidden)?,
+        let (gate, up) = (self.matrix(TensorId::Gate(index), ffn, hidden)?, self.matrix(TensorId::Up(index), ffn, hidden)?);
+        Ok(LayerWeights {
+            attention_norm: self.vector(TensorId::AttentionNorm(index), hidden)?,
             qkv: packer.stack(&qkv),
-            attention_out: packer.stack(&[self.matrix(Part::AttentionOut(index), hidden, q)?]),
-            ffn_norm: self.vector(Part::FfnNorm(index), hidden)?,
+            attention_out: packer.stack(&[self.matrix(TensorId::AttentionOut(index), hidden, q)?]),
+            ffn_norm: self.vector(TensorId::FfnNorm(index), hidden)?,
             gate_up: packer.interleave(gate, up),
-            down: packer.stack(&[self.matrix(Part::Down(index), hidden, ffn)?]),
+            down: packer.stack(&[self.matrix(TensorId::Down(index), hidden, ffn)?]),
         })
     }
 }
 
-/// Finds, checks and repacks all weights; `progress` hears the share done.
+/// Loads all weights and reports the completed fraction to `progress`.
 pub(crate) fn load(
-    tensors: &dyn Tensors,
+    tensors: &dyn TensorProvider,
     config: &LlamaConfig,
-    turn: &mut Turn<'_>,
+    pool: &mut PoolGuard<'_>,
     progress: &mut dyn FnMut(f32),
 ) -> Result<Weights, String> {
-    debug_assert!(config.hidden.is_multiple_of(PANEL_ROWS), "checked by the config");
-    let finder = Finder { tensors };
-    let mut packer = Packer::default();
-    let layers = (0..config.layers).map(|index| finder.layer(&mut packer, config, index)).collect::<Result<_, _>>()?;
-    let embedding = packer.stack(&[finder.matrix(Part::Embedding, config.vocab, config.hidden)?]);
-    let output = finder.optional(Part::Output, config.vocab, config.hidden)?.map(|source| packer.stack(&[source]));
-    let output_norm = finder.vector(Part::OutputNorm, config.hidden)?;
-    let arena = packer.pack(turn, progress)?;
+    debug_assert!(config.hidden_size.is_multiple_of(PANEL_ROWS), "checked by the config");
+    let loader = TensorLoader { tensors };
+    let mut packer = WeightPacker::default();
+    let layers = (0..config.num_layers).map(|index| loader.layer(&mut packer, config, index)).collect::<Result<_, _>>()?;
+    let embedding = packer.stack(&[loader.matrix(TensorId::Embedding, config.vocab_size, config.hidden_size)?]);
+    let output = loader.optional(TensorId::Output, config.vocab_size, config.hidden_size)?.map(|source| packer.stack(&[source]));
+    let output_norm = loader.vector(TensorId::OutputNorm, config.hidden_size)?;
+    let arena = packer.pack(pool, progress)?;
     Ok(Weights { arena, embedding, output, output_norm, layers })
 }

@@ -1,9 +1,10 @@
 //! Identifies the checkpoint that an external engine has loaded.
 //!
-//! No engine API reports a weight digest. The identity therefore combines `--model` (its hub commit, or else its
-//! content digest) with the model path that the engine reports each time it connects.
+//! No engine API reports a weight digest. The identity therefore combines `--model` (its hub
+//! commit, or else its content digest) with the model path that the engine reports each time it
+//! connects.
 
-use starling_engine::model_files::repo_of;
+use starling_engine::model_files::repo_from_snapshot;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -32,10 +33,11 @@ impl CheckpointSource {
         Ok(Self { loaded: commit_or_digest(path, options, progress)?, path: path.to_owned(), options: options.clone() })
     }
 
-    /// Computes [`starling_protocol::model::ModelCard::checkpoint`] for an engine that reports `engine_path`. May block.
+    /// Computes [`starling_protocol::model::ModelCard::checkpoint`] for an engine that reports
+    /// `engine_path`. May block.
     ///
-    /// Fails if the files changed since [`Self::load`]. The engine could then hold either set of weights, and the
-    /// worker's tokenizer and template may be stale.
+    /// Fails if the files changed since [`Self::load`]. The engine could then hold either set of
+    /// weights, and the worker's tokenizer and template may be stale.
     pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded {
             let reason = "the model files changed; restart both the engine and this worker".to_owned();
@@ -65,7 +67,7 @@ impl CheckpointSource {
 
     fn is_same_model(&self, engine_path: &str) -> bool {
         let resolved = Path::new(engine_path).canonicalize().ok();
-        repo_of(&self.path).is_some_and(|repo| repo == engine_path)
+        repo_from_snapshot(&self.path).is_some_and(|repo| repo == engine_path)
             || (resolved.is_some() && resolved == self.path.canonicalize().ok())
     }
 }
@@ -76,14 +78,15 @@ fn commit_or_digest(
     progress: &mut dyn FnMut(f32),
 ) -> Result<String, LoadError> {
     match hub_commit(path) {
-        // Weights in the hub cache are ignored: they are present only if the engine shares that cache.
+        // Weights in the hub cache are ignored: they are present only if the engine shares that
+        // cache.
         Some(commit) => Ok(commit),
         None => Checkpoint::list(path)?.digest(options.digest_cache.as_deref(), SystemTime::now(), progress),
     }
 }
 
 fn hub_commit(path: &Path) -> Option<String> {
-    Some(format!("{}@{}", repo_of(path)?, path.file_name()?.to_str()?))
+    Some(format!("{}@{}", repo_from_snapshot(path)?, path.file_name()?.to_str()?))
 }
 
 #[cfg(test)]

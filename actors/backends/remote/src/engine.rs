@@ -1,8 +1,8 @@
-//! The engine that a worker steps: gives sequences to the server, takes what came, keeps its account.
+//! [`Engine`] implementation that forwards requests to a remote server and tracks their load.
 //!
-//! Called by one thread, which it wakes when there is news; it never waits. Sequences beyond `sequences_max` wait here, lower
-//! priorities first, since servers differ in what they make of a priority. Bounds: `sequences_max` calls, `waiting_max` sequences
-//! behind them. Never: exports, imports or clears blocks, which are the server's.
+//! Steps never block: the I/O thread wakes the engine when events arrive. Requests beyond the
+//! concurrency limit wait in a bounded local queue, lowest priority value first, because servers
+//! interpret priorities differently.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -20,30 +20,30 @@ use starling_metrics::Metric;
 use tokio::sync::Notify;
 use tokio::sync::oneshot;
 
-use crate::BLOCK_TOKENS;
-use crate::protocol::Dialect;
-use crate::SidecarModel;
+use crate::BLOCK_SIZE;
+use crate::protocol::EngineProtocol;
+use crate::RemoteModel;
 use crate::protocol;
-use crate::protocol::types::Chunk;
-use crate::protocol::types::Setting;
-use crate::sequence::Flight;
+use crate::protocol::types::ResponseChunk;
+use crate::protocol::types::RequestContext;
+use crate::sequence::RemoteSequence;
 use crate::server_metrics::ServerLoad;
-use crate::kv_events::inventory::Inventory;
-use crate::task_context::Facts;
-use crate::io_thread::Io;
-use crate::task_context::Launch;
-use crate::task_context::News;
-use crate::task_context::Shared;
+use crate::kv_events::inventory::BlockInventory;
+use crate::task_context::ServerInfo;
+use crate::io_thread::IoThread;
+use crate::task_context::IoRequest;
+use crate::task_context::IoEvent;
+use crate::task_context::TaskContext;
 use crate::watchdog::PROBE_ID;
 use crate::watchdog::ServerWatchdog;
 use crate::watchdog::WatchdogAction;
-use crate::tokenizer::Words;
+use crate::tokenizer::TextCodec;
 use starling_engine::Engine;
 use starling_engine::EngineError;
 use starling_engine::ExportedBlock;
-use starling_engine::Measured;
+use starling_engine::StepMeasurement;
 use starling_engine::SequenceDelta;
-use starling_engine::SequenceFault;
+use starling_engine::SequenceError;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
 use starling_engine::StepOutput;
@@ -58,70 +58,69 @@ use starling_protocol::sampling::StopParams;
 /// Output tokens of a probe request: enough to exercise both prefill and decode.
 const PROBE_TOKENS: u32 = 4;
 
-/// A sequence that the server has; dropping it ends the call.
-struct Airborne {
-    flight: Flight,
-    _stop: oneshot::Sender<()>,
+/// A request running on the server. Dropping it cancels the HTTP request.
+struct InflightRequest {
+    sequence: RemoteSequence,
+    _cancel: oneshot::Sender<()>,
 }
 
-/// See the module.
-pub(crate) struct SidecarEngine {
+pub(crate) struct RemoteEngine {
     capabilities: Capabilities,
-    dialect: Dialect,
-    words: Arc<Words>,
-    io: Result<Io, String>,
-    /// Why the server cannot be asked; `None` while it can.
-    away: Option<String>,
-    facts: Facts,
+    protocol: EngineProtocol,
+    codec: Arc<TextCodec>,
+    io: Result<IoThread, String>,
+    /// `None` while the server is healthy.
+    unavailable_reason: Option<String>,
+    server_info: ServerInfo,
     /// Context length from the model configuration. The server may be started with a shorter one.
     model_context: u32,
-    server: ServerLoad,
-    inventory: Inventory,
-    /// By priority and arrival.
+    server_load: ServerLoad,
+    inventory: BlockInventory,
+    /// Keyed by priority, then arrival order.
     waiting: BTreeMap<(i32, u64), SequenceRequest>,
-    order: u64,
-    flights: BTreeMap<SequenceId, Airborne>,
-    faults: HashMap<SequenceId, SequenceFault>,
-    /// What was counted since start; the rest of it is made when asked.
+    arrival_counter: u64,
+    running: BTreeMap<SequenceId, InflightRequest>,
+    errors: HashMap<SequenceId, SequenceError>,
+    /// Cumulative counters. `load` computes the other fields on demand.
     totals: EngineLoad,
-    /// When a first token last came.
-    first: Option<Instant>,
-    /// See [`SidecarModel::has_salted_prompts`].
+    /// When any sequence last received its first token.
+    last_prefill_end: Option<Instant>,
+    /// See [`RemoteModel::has_salted_prompts`].
     has_salted_prompts: Arc<AtomicBool>,
     watchdog: ServerWatchdog,
     /// Cancels the latest probe request when dropped.
     probe: Option<oneshot::Sender<()>>,
 }
 
-impl SidecarEngine {
-    /// Starts the thread of its sockets, which looks for the server at once.
-    pub(crate) fn start(capabilities: Capabilities, model: &SidecarModel) -> Self {
-        let SidecarModel { server, words, options, source, .. } = model;
+impl RemoteEngine {
+    /// Starts the I/O thread, which begins health checks immediately.
+    pub(crate) fn start(capabilities: Capabilities, model: &RemoteModel) -> Self {
+        let RemoteModel { client, codec, options, source, .. } = model;
         let card = &capabilities.card;
-        let shared = Shared {
-            dialect: options.dialect,
-            server: server.clone(),
-            words: words.clone(),
-            naming: (card.hash_seed, BLOCK_TOKENS as usize),
+        let shared = TaskContext {
+            protocol: options.protocol,
+            client: client.clone(),
+            codec: codec.clone(),
+            block_hashing: (card.hash_seed, BLOCK_SIZE as usize),
             options: options.clone(),
             checkpoint: source.clone(),
-            doubt: Notify::new(),
+            health_check_trigger: Notify::new(),
         };
         Self {
-            dialect: options.dialect,
-            words: words.clone(),
-            io: Io::start(shared).map_err(|error| format!("the thread for its sockets did not start: {error}")),
-            away: Some(format!("{} has not been asked yet", options.url)),
-            facts: Facts::default(),
+            protocol: options.protocol,
+            codec: codec.clone(),
+            io: IoThread::start(shared).map_err(|error| format!("failed to start the I/O thread: {error}")),
+            unavailable_reason: Some(format!("waiting for the first health check of {}", options.url)),
+            server_info: ServerInfo::default(),
             model_context: card.context_length,
-            server: ServerLoad::default(),
-            inventory: Inventory::default(),
+            server_load: ServerLoad::default(),
+            inventory: BlockInventory::default(),
             waiting: BTreeMap::new(),
-            order: 0,
-            flights: BTreeMap::new(),
-            faults: HashMap::new(),
+            arrival_counter: 0,
+            running: BTreeMap::new(),
+            errors: HashMap::new(),
             totals: EngineLoad::default(),
-            first: None,
+            last_prefill_end: None,
             has_salted_prompts: model.has_salted_prompts.clone(),
             watchdog: ServerWatchdog::new(options.stall),
             probe: None,
@@ -129,64 +128,63 @@ impl SidecarEngine {
         }
     }
 
-    /// Longest prompt plus answer.
-    fn context(&self) -> usize {
+    /// Maximum number of prompt plus output tokens.
+    fn max_context(&self) -> usize {
         self.capabilities.card.context_length as usize
     }
 
-    /// Takes a piece of news.
-    fn take(&mut self, news: News, now: Instant, output: &mut StepOutput) {
-        match news {
-            News::Chunk(id, chunk) => self.chunk(id, chunk, now, output),
-            News::Blocks(events) => {
+    fn handle_event(&mut self, event: IoEvent, now: Instant, output: &mut StepOutput) {
+        match event {
+            IoEvent::Chunk(id, chunk) => self.handle_chunk(id, chunk, now, output),
+            IoEvent::KvEvents(events) => {
                 if events.iter().any(|event| matches!(event, KvEvent::Stored { .. })) {
                     self.watchdog.record_activity();
                 }
                 events.iter().for_each(|event| self.inventory.apply(event));
                 output.events.extend(events);
             }
-            News::Load(load) => {
-                if load.progress != self.server.progress {
+            IoEvent::Load(load) => {
+                if load.progress != self.server_load.progress {
                     self.watchdog.record_activity();
                 }
-                self.server = load;
-                if let Some(blocks) = self.pool() {
+                self.server_load = load;
+                if let Some(blocks) = self.server_kv_blocks() {
                     self.capabilities.limits.kv_blocks = blocks;
                 }
             }
-            News::Up(facts) => {
+            IoEvent::Available(server_info) => {
                 let card = &mut self.capabilities.card;
-                card.context_length = facts.context.unwrap_or(u32::MAX).min(self.model_context);
-                card.checkpoint.clone_from(&facts.checkpoint);
-                self.facts = facts;
-                self.away = None;
+                card.context_length = server_info.context_length.unwrap_or(u32::MAX).min(self.model_context);
+                card.checkpoint.clone_from(&server_info.checkpoint);
+                self.server_info = server_info;
+                self.unavailable_reason = None;
                 if self.watchdog.stall_reason().is_some() {
                     self.send_probe();
                 }
             }
-            News::Away(why) => {
-                self.server = ServerLoad::default();
-                self.abandon(&why, output);
-                self.away = Some(why);
+            IoEvent::Unavailable(reason) => {
+                self.server_load = ServerLoad::default();
+                self.fail_all(&reason, output);
+                self.unavailable_reason = Some(reason);
             }
         }
     }
 
     fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
-        match self.watchdog.check(now, self.flights.values_mut().map(|airborne| &mut airborne.flight)) {
+        match self.watchdog.check(now, self.running.values_mut().map(|inflight| &mut inflight.sequence)) {
             None => {}
             Some(WatchdogAction::FailAll) => {
                 let reason = self.watchdog.stall_reason().unwrap_or_default();
-                tracing::error!(engine = %self.dialect, reason, "engine stalled; restart the server if it does not recover");
-                self.abandon(&reason, output);
+                tracing::error!(engine = %self.protocol, reason, "engine stalled; restart the server if it does not recover");
+                self.fail_all(&reason, output);
                 self.send_probe();
             }
             Some(WatchdogAction::Fail(expired)) => {
                 for id in expired {
-                    self.end(id);
+                    self.remove_sequence(id);
                     self.fail(
                         id,
-                        SequenceFault::Gone("timed out waiting for the server's next token".to_owned()),
+                        SequenceError::Unavailable("timed out waiting for the server's next token".to_owned()),
                         output,
                     );
                 }
@@ -195,181 +193,182 @@ impl SidecarEngine {
         }
     }
 
-    /// Sends a short completion request to a stalled server. The watchdog retries a probe that fails or is not sent.
+    /// Sends a short completion request to a stalled server. The watchdog retries a probe that
+    /// fails or is not sent.
     fn send_probe(&mut self) {
         self.update_up_gauge();
         let seed = self.capabilities.card.hash_seed;
         let request = SequenceRequest {
             id: PROBE_ID,
-            prompt: self.words.tokens("1, 2, 3,").unwrap_or_default().into(),
-            answered: 0,
+            prompt: self.codec.encode("1, 2, 3,").unwrap_or_default().into(),
+            resumed_tokens: 0,
             hash_seed: seed,
             sampling: SamplingParams::greedy(),
-            stop: StopParams { tokens_max: PROBE_TOKENS, tokens_min: 0, token_ids: Vec::new(), ignore_eos: false },
+            stop: StopParams { max_tokens: PROBE_TOKENS, min_tokens: 0, token_ids: Vec::new(), ignore_eos: false },
             logprobs: None,
             priority: 0,
-            guide: None,
+            structured_output: None,
         };
-        let setting = Setting {
-            model: self.facts.model.as_deref(),
-            words: &self.words,
+        let context = RequestContext {
+            model: self.server_info.model.as_deref(),
+            codec: &self.codec,
             seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
-        let Ok(call) = protocol::write(self.dialect, &request, &setting) else { return };
+        let Ok(http_request) = protocol::build_request(self.protocol, &request, &context) else { return };
         let Ok(io) = &self.io else { return };
-        let reader = protocol::reader(self.dialect, &request, &self.words);
-        let (cancel, given_up) = oneshot::channel();
-        self.probe = io.launch(Launch { id: PROBE_ID, call, reader, given_up }).is_ok().then_some(cancel);
+        let parser = protocol::response_parser(self.protocol, &request, &self.codec);
+        let (cancel, cancelled) = oneshot::channel();
+        self.probe = io.try_submit(IoRequest { id: PROBE_ID, http_request, parser, cancelled }).is_ok().then_some(cancel);
     }
 
     fn update_up_gauge(&self) {
-        metrics::gauge!(Metric::EngineUp.name(), "engine" => self.dialect.label())
-            .set(f64::from(self.available().is_ok()));
+        metrics::gauge!(Metric::EngineUp.name(), "engine" => self.protocol.label())
+            .set(f64::from(self.check_available().is_ok()));
     }
 
-    /// Blocks of the server's pool, counted in ours.
-    fn pool(&self) -> Option<u32> {
-        let blocks = self.server.kv_tokens?.div_ceil(BLOCK_TOKENS.into());
+    /// The server's KV capacity in routing blocks.
+    fn server_kv_blocks(&self) -> Option<u32> {
+        let blocks = self.server_load.kv_capacity_tokens?.div_ceil(BLOCK_SIZE.into());
         Some(u32::try_from(blocks).unwrap_or(u32::MAX))
     }
 
-    /// Ends every sequence: nobody can go on with them here.
-    fn abandon(&mut self, why: &str, output: &mut StepOutput) {
+    /// Fails all running and waiting requests.
+    fn fail_all(&mut self, reason: &str, output: &mut StepOutput) {
         let waiting = std::mem::take(&mut self.waiting).into_values().map(|request| request.id);
-        let flying = std::mem::take(&mut self.flights).into_keys();
-        for id in flying.chain(waiting) {
-            self.fail(id, SequenceFault::Gone(why.to_owned()), output);
+        let num_inflight = std::mem::take(&mut self.running).into_keys();
+        for id in num_inflight.chain(waiting) {
+            self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
         }
     }
 
-    fn fail(&mut self, id: SequenceId, fault: SequenceFault, output: &mut StepOutput) {
-        self.faults.insert(id, fault);
+    fn fail(&mut self, id: SequenceId, error: SequenceError, output: &mut StepOutput) {
+        self.errors.insert(id, error);
         let finish = Some(FinishReason::Error);
         output.deltas.push(SequenceDelta { id, tokens: Vec::new(), cached_tokens: None, finish });
     }
 
-    fn chunk(&mut self, id: SequenceId, chunk: Chunk, now: Instant, output: &mut StepOutput) {
+    fn handle_chunk(&mut self, id: SequenceId, chunk: ResponseChunk, now: Instant, output: &mut StepOutput) {
         if self.watchdog.record_chunk(id, &chunk) {
-            tracing::info!(engine = %self.dialect, "probe request completed; the server has recovered");
+            tracing::info!(engine = %self.protocol, "probe request completed; the server has recovered");
             self.update_up_gauge();
         }
-        // One that was given up meanwhile.
-        let Some(airborne) = self.flights.get_mut(&id) else { return };
-        let landed = airborne.flight.take(chunk, &self.words.eos, self.words.vocab);
-        if let Some(fault) = landed.fault {
-            self.end(id);
-            return self.fail(id, fault, output);
+        // The request may have been canceled.
+        let Some(inflight) = self.running.get_mut(&id) else { return };
+        let outcome = inflight.sequence.apply_chunk(chunk, &self.codec.eos_ids, self.codec.vocab_size);
+        if let Some(error) = outcome.error {
+            self.remove_sequence(id);
+            return self.fail(id, error, output);
         }
-        let Some(delta) = landed.delta else { return };
+        let Some(delta) = outcome.delta else { return };
         self.totals.tokens_generated += delta.tokens.len() as u64;
         if !delta.tokens.is_empty() {
-            output.measured.get_or_insert_default().extend(self.measure(id, delta.tokens.len(), now));
+            output.measurements.get_or_insert_default().extend(self.estimate_step_time(id, delta.tokens.len(), now));
         }
         if delta.finish.is_some() {
-            self.end(id);
+            self.remove_sequence(id);
         }
         output.deltas.push(delta);
     }
 
-    /// What the coming of tokens tells of a step: a first token of the prompt's time, one of the oldest answer's of a step without
-    /// prompts.
-    fn measure(&mut self, id: SequenceId, tokens: usize, now: Instant) -> Option<Measured> {
-        let speaking = |airborne: &&Airborne| airborne.flight.last.is_some();
-        let running = self.flights.values().filter(speaking).count();
-        let quiet = running == self.flights.len();
-        let pilot = self.flights.iter().find(|(_, airborne)| speaking(airborne)).map(|(id, _)| *id);
-        let flight = &mut self.flights.get_mut(&id)?.flight;
-        match flight.last.replace(now) {
+    /// Infers a step time from token arrivals. A first token measures prefill. The oldest
+    /// sequence's inter-token latency measures decode, provided no prefill is pending.
+    fn estimate_step_time(&mut self, id: SequenceId, tokens: usize, now: Instant) -> Option<StepMeasurement> {
+        let is_decoding = |inflight: &&InflightRequest| inflight.sequence.last_token_at.is_some();
+        let num_decoding = self.running.values().filter(is_decoding).count();
+        let all_decoding = num_decoding == self.running.len();
+        let oldest_id = self.running.iter().find(|(_, inflight)| is_decoding(inflight)).map(|(id, _)| *id);
+        let sequence = &mut self.running.get_mut(&id)?.sequence;
+        match sequence.last_token_at.replace(now) {
             Some(last) => {
-                let took = now.saturating_duration_since(last) / u32::try_from(tokens).unwrap_or(u32::MAX).max(1);
-                (quiet && pilot == Some(id)).then_some(Measured { took, prefilled: 0, sampled: running as u64 })
+                let elapsed = now.saturating_duration_since(last) / u32::try_from(tokens).unwrap_or(u32::MAX).max(1);
+                (all_decoding && oldest_id == Some(id)).then_some(StepMeasurement { duration: elapsed, prefill_tokens: 0, sampled_tokens: num_decoding as u64 })
             }
             None => {
-                // Prompts are taken to be computed one after the other.
-                let begun = self.first.replace(now).map_or(flight.sent, |first| first.max(flight.sent));
-                let known = flight.cached_told || self.inventory.len() > 0;
-                let prefilled = (flight.request.prompt.len() as u64).saturating_sub(flight.cached.into());
-                let took = now.saturating_duration_since(begun);
-                known.then_some(Measured { took, prefilled: prefilled.max(1), sampled: running as u64 + 1 })
+                // Assume that the server prefills prompts sequentially.
+                let prefill_start = self.last_prefill_end.replace(now).map_or(sequence.sent_at, |previous_end| previous_end.max(sequence.sent_at));
+                let is_cache_hit_known = sequence.cached_reported || self.inventory.len() > 0;
+                let prefilled = (sequence.request.prompt.len() as u64).saturating_sub(sequence.num_cached_tokens.into());
+                let elapsed = now.saturating_duration_since(prefill_start);
+                is_cache_hit_known.then_some(StepMeasurement { duration: elapsed, prefill_tokens: prefilled.max(1), sampled_tokens: num_decoding as u64 + 1 })
             }
         }
     }
 
-    /// Strikes a sequence out and counts its prompt, if that was computed.
-    fn end(&mut self, id: SequenceId) {
-        let Some(Airborne { flight, .. }) = self.flights.remove(&id) else { return };
-        if flight.last.is_none() {
+    /// Removes a running sequence and, if its prefill completed, counts its prompt tokens.
+    fn remove_sequence(&mut self, id: SequenceId) {
+        let Some(InflightRequest { sequence, .. }) = self.running.remove(&id) else { return };
+        if sequence.last_token_at.is_none() {
             return;
         }
-        let computed = (flight.request.prompt.len() as u64).saturating_sub(flight.cached.into());
+        let computed = (sequence.request.prompt.len() as u64).saturating_sub(sequence.num_cached_tokens.into());
         self.totals.tokens_prefilled += computed;
-        self.totals.tokens_cached += u64::from(flight.cached);
-        if flight.request.answered > 0 {
+        self.totals.tokens_cached += u64::from(sequence.num_cached_tokens);
+        if sequence.request.resumed_tokens > 0 {
             self.totals.tokens_recomputed += computed;
         }
     }
 
-    /// Gives the server what waits, as far as it may have it.
-    fn launch(&mut self, now: Instant, output: &mut StepOutput) {
-        let most = self.capabilities.limits.sequences_max as usize;
-        while self.away.is_none() && self.flights.len() < most {
-            let Some((place, mut request)) = self.waiting.pop_first() else { return };
-            let room = self.context().saturating_sub(request.prompt.len());
-            request.stop.tokens_max = request.stop.tokens_max.min(u32::try_from(room).unwrap_or(u32::MAX)).max(1);
+    /// Sends waiting requests to the server, up to the concurrency limit.
+    fn dispatch_waiting(&mut self, now: Instant, output: &mut StepOutput) {
+        let max_num_seqs = self.capabilities.limits.max_num_seqs as usize;
+        while self.unavailable_reason.is_none() && self.running.len() < max_num_seqs {
+            let Some((queue_key, mut request)) = self.waiting.pop_first() else { return };
+            let remaining_context = self.max_context().saturating_sub(request.prompt.len());
+            request.stop.max_tokens = request.stop.max_tokens.min(u32::try_from(remaining_context).unwrap_or(u32::MAX)).max(1);
             let (seed, id) = (self.capabilities.card.hash_seed, request.id);
             let is_first_salted = request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
-            if is_first_salted && self.dialect == Dialect::LlamaCpp {
+            if is_first_salted && self.protocol == EngineProtocol::LlamaCpp {
                 tracing::warn!("prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)");
             }
-            let setting = Setting {
-                model: self.facts.model.as_deref(),
-                words: &self.words,
+            let context = RequestContext {
+                model: self.server_info.model.as_deref(),
+                codec: &self.codec,
                 seed,
                 has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
             };
-            let call = match protocol::write(self.dialect, &request, &setting) {
-                Ok(call) => call,
+            let http_request = match protocol::build_request(self.protocol, &request, &context) {
+                Ok(http_request) => http_request,
                 Err(reason) => {
-                    self.fail(id, SequenceFault::Refused(reason), output);
+                    self.fail(id, SequenceError::Rejected(reason), output);
                     continue;
                 }
             };
-            let reader = protocol::reader(self.dialect, &request, &self.words);
-            let (stop, given_up) = oneshot::channel();
-            let launched = self.io.as_ref().is_ok_and(|io| io.launch(Launch { id, call, reader, given_up }).is_ok());
-            if !launched {
-                self.waiting.insert(place, request);
+            let parser = protocol::response_parser(self.protocol, &request, &self.codec);
+            let (cancel, cancelled) = oneshot::channel();
+            let dispatched = self.io.as_ref().is_ok_and(|io| io.try_submit(IoRequest { id, http_request, parser, cancelled }).is_ok());
+            if !dispatched {
+                self.waiting.insert(queue_key, request);
                 return;
             }
-            let cached = self.guess(&request);
-            self.flights.insert(id, Airborne { flight: Flight::new(request, cached, now), _stop: stop });
+            let cached = self.estimate_cached_tokens(&request);
+            self.running.insert(id, InflightRequest { sequence: RemoteSequence::new(request, cached, now), _cancel: cancel });
         }
     }
 
-    /// Prompt tokens that its events say the server has.
-    fn guess(&self, request: &SequenceRequest) -> u32 {
+    /// Estimates the cached prefix length from the server's KV events.
+    fn estimate_cached_tokens(&self, request: &SequenceRequest) -> u32 {
         if self.inventory.len() == 0 {
             return 0;
         }
-        let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_TOKENS as usize);
+        let hashes = block_hashes(request.hash_seed, &request.prompt, BLOCK_SIZE as usize);
         // A server computes at least the last token.
-        let most = request.prompt.len().saturating_sub(1);
-        u32::try_from((self.inventory.leading(&hashes) * BLOCK_TOKENS as usize).min(most)).unwrap_or(u32::MAX)
+        let max_cached = request.prompt.len().saturating_sub(1);
+        u32::try_from((self.inventory.cached_prefix_len(&hashes) * BLOCK_SIZE as usize).min(max_cached)).unwrap_or(u32::MAX)
     }
 }
 
-impl Engine for SidecarEngine {
+impl Engine for RemoteEngine {
     fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
 
     fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
-        protocol::leave_to_server(self.dialect, &mut request, self.words.drawing);
-        let (prompt, context) = (request.prompt.len(), self.context());
-        let vocab = self.words.vocab;
+        protocol::strip_model_defaults(self.protocol, &mut request, self.codec.sampling_defaults);
+        let (prompt, context) = (request.prompt.len(), self.max_context());
+        let vocab = self.codec.vocab_size;
         if prompt == 0 {
-            return Err(SubmitError::Empty);
+            return Err(SubmitError::EmptyPrompt);
         }
         if prompt >= context {
             return Err(SubmitError::TooLong { prompt, context });
@@ -378,95 +377,95 @@ impl Engine for SidecarEngine {
             return Err(SubmitError::UnknownToken { id, vocab });
         }
         let seed = self.capabilities.card.hash_seed;
-        if let Some(param) = protocol::unsupported(self.dialect, &request, seed) {
-            return Err(SubmitError::Unsupported { param, engine: self.dialect.label() });
+        if let Some(param) = protocol::unsupported_param(self.protocol, &request, seed) {
+            return Err(SubmitError::Unsupported { param, engine: self.protocol.label() });
         }
-        if let Some(guide) = &request.guide {
-            guide.check()?;
-            if request.answered > 0 {
-                // The server would begin the form anew and say it twice.
-                return Err(SubmitError::Guide(format!("{} cannot go on with an answer half said", self.dialect)));
+        if let Some(guide) = &request.structured_output {
+            guide.validate()?;
+            if request.resumed_tokens > 0 {
+                // The server would restart the grammar in the middle of the output.
+                return Err(SubmitError::StructuredOutput(format!("{} cannot resume a partial structured output", self.protocol)));
             }
         }
-        self.available().map_err(SubmitError::Away)?;
-        let (waiting, limit) = (self.waiting.len(), self.capabilities.limits.waiting_max as usize);
+        self.check_available().map_err(SubmitError::Unavailable)?;
+        let (waiting, limit) = (self.waiting.len(), self.capabilities.limits.max_waiting as usize);
         if waiting >= limit {
-            return Err(SubmitError::Full { waiting, limit });
+            return Err(SubmitError::QueueFull { waiting, limit });
         }
-        self.order += 1;
-        self.waiting.insert((request.priority, self.order), request);
+        self.arrival_counter += 1;
+        self.waiting.insert((request.priority, self.arrival_counter), request);
         Ok(())
     }
 
     fn cancel(&mut self, id: SequenceId) -> bool {
-        self.faults.remove(&id);
-        let known = self.waiting.len() + self.flights.len();
+        self.errors.remove(&id);
+        let count_before = self.waiting.len() + self.running.len();
         self.waiting.retain(|_, request| request.id != id);
-        self.end(id);
-        self.waiting.len() + self.flights.len() < known
+        self.remove_sequence(id);
+        self.waiting.len() + self.running.len() < count_before
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
-        let io = self.io.as_mut().map_err(|why| EngineError::Step(why.clone()))?;
+        let io = self.io.as_mut().map_err(|reason| EngineError::Step(reason.clone()))?;
         if io.has_failed() {
-            return Err(EngineError::Step("the sidecar I/O thread panicked".to_owned()));
+            return Err(EngineError::Step("the remote engine I/O thread panicked".to_owned()));
         }
-        let news = io.news();
+        let events = io.drain_events();
         let now = Instant::now();
-        let idle = news.is_empty();
+        let idle = events.is_empty();
         let mut output =
-            StepOutput { measured: Some(Vec::new()), takes: Duration::ZERO, idle, ..StepOutput::default() };
-        for news in news {
-            self.take(news, now, &mut output);
+            StepOutput { measurements: Some(Vec::new()), simulated_time: Duration::ZERO, idle, ..StepOutput::default() };
+        for event in events {
+            self.handle_event(event, now, &mut output);
         }
-        self.launch(now, &mut output);
+        self.dispatch_waiting(now, &mut output);
         self.check_for_stall(now, &mut output);
         Ok(output)
     }
 
     fn load(&self) -> EngineLoad {
-        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let (flying, queued) = (self.flights.len() as u64, u64::from(self.server.waiting.unwrap_or(0)));
-        // Others may ask the same server.
-        let theirs = u64::from(self.server.running.unwrap_or(0)) + queued;
-        let blocks_total = self.pool().unwrap_or(self.capabilities.limits.kv_blocks);
-        let share = self.server.kv_share.zip(self.pool()).map(|(share, pool)| (share * f64::from(pool)) as u32);
-        let flights = || self.flights.values().map(|airborne| &airborne.flight);
-        let own = || narrow(flights().map(|flight| flight.blocks(BLOCK_TOKENS as usize)).sum());
-        let unread = flights().filter(|flight| flight.last.is_none());
-        let unread: u64 = unread.map(|flight| flight.request.prompt.len() as u64 - u64::from(flight.cached)).sum();
-        let behind: u64 = self.waiting.values().map(|request| request.prompt.len() as u64).sum();
+        let to_u32 = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let (num_inflight, queued) = (self.running.len() as u64, u64::from(self.server_load.waiting.unwrap_or(0)));
+        // The server may have other clients.
+        let server_requests = u64::from(self.server_load.running.unwrap_or(0)) + queued;
+        let blocks_total = self.server_kv_blocks().unwrap_or(self.capabilities.limits.kv_blocks);
+        let used_blocks = self.server_load.kv_usage.zip(self.server_kv_blocks()).map(|(usage, total)| (usage * f64::from(total)) as u32);
+        let running = || self.running.values().map(|inflight| &inflight.sequence);
+        let estimate_blocks = || to_u32(running().map(|sequence| sequence.num_blocks(BLOCK_SIZE as usize)).sum());
+        let pending_prefill = running().filter(|sequence| sequence.last_token_at.is_none());
+        let pending_prefill: u64 = pending_prefill.map(|sequence| sequence.request.prompt.len() as u64 - u64::from(sequence.num_cached_tokens)).sum();
+        let queued_tokens: u64 = self.waiting.values().map(|request| request.prompt.len() as u64).sum();
         EngineLoad {
-            running: narrow(flying.max(theirs).saturating_sub(queued)),
-            waiting: narrow(self.waiting.len() as u64 + queued),
-            prefill_tokens: unread + behind,
-            blocks_pinned: share.unwrap_or_else(own),
-            blocks_cached: narrow(self.inventory.len() as u64),
+            running: to_u32(num_inflight.max(server_requests).saturating_sub(queued)),
+            waiting: to_u32(self.waiting.len() as u64 + queued),
+            prefill_tokens: pending_prefill + queued_tokens,
+            blocks_pinned: used_blocks.unwrap_or_else(estimate_blocks),
+            blocks_cached: to_u32(self.inventory.len() as u64),
             blocks_total,
             ..self.totals
         }
     }
 
-    fn available(&self) -> Result<(), String> {
-        self.away.clone().or_else(|| self.watchdog.stall_reason()).map_or(Ok(()), Err)
+    fn check_available(&self) -> Result<(), String> {
+        self.unavailable_reason.clone().or_else(|| self.watchdog.stall_reason()).map_or(Ok(()), Err)
     }
 
-    fn wake_by(&mut self, wake: Waker) {
+    fn set_waker(&mut self, waker: Waker) {
         if let Ok(io) = &self.io {
-            io.wake_by(wake);
+            io.set_waker(waker);
         }
     }
 
-    fn fault(&mut self, id: SequenceId) -> Option<SequenceFault> {
-        self.faults.remove(&id)
+    fn take_error(&mut self, id: SequenceId) -> Option<SequenceError> {
+        self.errors.remove(&id)
     }
 
     fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        self.inventory.list()
+        self.inventory.device_blocks()
     }
 
     fn tier_inventory(&self) -> Vec<TierInventory> {
-        self.inventory.below()
+        self.inventory.offloaded_blocks()
     }
 
     fn export_block(&self, _hash: BlockHash) -> Option<ExportedBlock> {
@@ -474,10 +473,10 @@ impl Engine for SidecarEngine {
     }
 
     fn import_block(&mut self, _block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
-        Err(EngineError::Block(format!("{} keeps its own blocks", self.dialect)))
+        Err(EngineError::Block(format!("{} does not support importing KV blocks", self.protocol)))
     }
 
-    /// The server's cache is its own: nothing is forgotten.
+    /// Does nothing, because the server manages its own cache.
     fn clear_cache(&mut self) -> Vec<KvEvent> {
         Vec::new()
     }

@@ -1,7 +1,7 @@
 //! HTTP/1.1 client for one engine server.
 //!
-//! Dropping a request or response closes its connection, which makes the server abort the generation. The API key is
-//! never logged.
+//! Dropping a request or response closes its connection, which makes the server abort the
+//! generation. The API key is never logged.
 
 use std::error::Error;
 use std::str::FromStr;
@@ -20,14 +20,12 @@ use reqwest::redirect::Policy;
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// How long a connection may take.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Bytes of a whole answer that are read.
-const BODY_MAX: usize = 4 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_BODY_BYTES: usize = 4 << 20;
 
-/// An address that cannot be used.
+/// An invalid server URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("an address such as http://127.0.0.1:8000 is needed: http, a host, perhaps a port and a path, nothing else")]
+#[error("expected a URL such as http://127.0.0.1:8000 (no HTTPS, query or credentials)")]
 pub struct UrlError;
 
 /// A server's base URL: `http://HOST:PORT` and an optional path prefix, without a trailing slash.
@@ -55,38 +53,34 @@ impl fmt::Display for ServerUrl {
     }
 }
 
-/// The key in a file, as a header's value.
-pub(crate) fn read_key(path: &Path) -> Result<HeaderValue, String> {
-    let named = |what: String| format!("engine-api-key-file: {}: {what}", path.display());
-    let text = std::fs::read_to_string(path).map_err(|error| named(error.to_string()))?;
+/// Reads an API key file and returns the `Authorization` header value.
+pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, String> {
+    let with_path = |reason: String| format!("engine-api-key-file: {}: {reason}", path.display());
+    let text = std::fs::read_to_string(path).map_err(|error| with_path(error.to_string()))?;
     let key = text.trim();
-    let good = (1..=4_096).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
-    let value = good.then(|| HeaderValue::from_str(&format!("Bearer {key}")).ok()).flatten();
-    let mut value = value.ok_or_else(|| named("one key of visible ASCII characters is needed".to_owned()))?;
+    let is_valid = (1..=4_096).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
+    let value = is_valid.then(|| HeaderValue::from_str(&format!("Bearer {key}")).ok()).flatten();
+    let mut value = value.ok_or_else(|| with_path("expected one key of 1 to 4096 visible ASCII characters".to_owned()))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// Why there is no answer.
+/// A transport-level request failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Failure {
-    /// Nobody listens there.
-    #[error("no connection: {0}")]
+pub(crate) enum HttpError {
+    #[error("failed to connect: {0}")]
     Connect(String),
-    /// It broke.
-    #[error("the connection broke: {0}")]
+    #[error("connection broken: {0}")]
     Broken(String),
-    /// It took too long.
-    #[error("no answer within {} s", .0.as_secs())]
-    Late(Duration),
-    /// More than is read.
-    #[error("an answer of more than {BODY_MAX} bytes")]
-    TooLong,
+    #[error("request timed out after {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("response exceeds {MAX_BODY_BYTES} bytes")]
+    BodyTooLarge,
 }
 
-impl From<reqwest::Error> for Failure {
+impl From<reqwest::Error> for HttpError {
     fn from(error: reqwest::Error) -> Self {
-        // The outer errors only name the URL; the root cause says what failed.
+        // The outer errors only name the URL, so report the root cause.
         let mut cause: &dyn Error = &error;
         while let Some(source) = cause.source() {
             cause = source;
@@ -95,35 +89,34 @@ impl From<reqwest::Error> for Failure {
     }
 }
 
-/// A server and the key that it wants.
+/// A client bound to one base URL and API key.
 #[derive(Debug)]
-pub(crate) struct Server {
-    place: ServerUrl,
+pub(crate) struct HttpClient {
+    base_url: ServerUrl,
     client: Client,
 }
 
-/// An answer whose body comes. Dropping it closes the connection.
-pub(crate) struct Answer {
+/// A streaming response. Dropping it closes the connection.
+pub(crate) struct HttpResponse {
     response: Response,
 }
 
-impl Answer {
-    /// The status.
+impl HttpResponse {
     pub(crate) fn status(&self) -> u16 {
         self.response.status().as_u16()
     }
 
     /// The next bytes of the body; `None` at its end.
-    pub(crate) async fn bytes(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         Ok(self.response.chunk().await?)
     }
 
-    /// All that is left of the body.
-    pub(crate) async fn rest(mut self) -> Result<Vec<u8>, Failure> {
+    /// Reads the remaining body, up to [`MAX_BODY_BYTES`].
+    pub(crate) async fn read_body(mut self) -> Result<Vec<u8>, HttpError> {
         let mut body = Vec::new();
-        while let Some(bytes) = self.bytes().await? {
-            if body.len() + bytes.len() > BODY_MAX {
-                return Err(Failure::TooLong);
+        while let Some(bytes) = self.next_chunk().await? {
+            if body.len() + bytes.len() > MAX_BODY_BYTES {
+                return Err(HttpError::BodyTooLarge);
             }
             body.extend_from_slice(&bytes);
         }
@@ -131,43 +124,43 @@ impl Answer {
     }
 }
 
-impl Server {
-    /// Nothing is connected yet.
-    pub(crate) fn new(place: ServerUrl, key: Option<HeaderValue>) -> reqwest::Result<Self> {
+impl HttpClient {
+    pub(crate) fn new(base_url: ServerUrl, key: Option<HeaderValue>) -> reqwest::Result<Self> {
         let client = Client::builder()
             .no_proxy()
             .redirect(Policy::none())
-            .connect_timeout(CONNECT_WITHIN)
-            // Reusing a connection races with the server's keep-alive timeout, and a POST is not safe to retry.
+            .connect_timeout(CONNECT_TIMEOUT)
+            // Reusing a connection races with the server's keep-alive timeout, and a POST is not
+            // safe to retry.
             .pool_max_idle_per_host(0)
-            // URLs are plain HTTP, and loading the system's CA certificates fails on machines that have none.
+            // URLs are plain HTTP, and loading the system's CA certificates fails on machines that
+            // have none.
             .tls_certs_only([])
             .default_headers(key.into_iter().map(|key| (AUTHORIZATION, key)).collect())
             .build()?;
-        Ok(Self { place, client })
+        Ok(Self { base_url, client })
     }
 
-    /// Where it is.
-    pub(crate) fn place(&self) -> &ServerUrl {
-        &self.place
+    pub(crate) fn base_url(&self) -> &ServerUrl {
+        &self.base_url
     }
 
-    /// Status and body of a GET, within `limit`.
-    pub(crate) async fn get(&self, path: &str, limit: Duration) -> Result<(u16, Vec<u8>), Failure> {
-        let all = async {
-            let answer = Self::send(self.client.get(format!("{}{path}", self.place))).await?;
-            Ok((answer.status(), answer.rest().await?))
+    /// Sends a GET request with timeout `limit` and returns the status and body.
+    pub(crate) async fn get(&self, path: &str, limit: Duration) -> Result<(u16, Vec<u8>), HttpError> {
+        let fetch = async {
+            let response = Self::send(self.client.get(format!("{}{path}", self.base_url))).await?;
+            Ok((response.status(), response.read_body().await?))
         };
-        timeout(limit, all).await.map_err(|_| Failure::Late(limit))?
+        timeout(limit, fetch).await.map_err(|_| HttpError::Timeout(limit))?
     }
 
-    /// The answer to a POST, as soon as its head has come.
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Answer, Failure> {
-        Self::send(self.client.post(format!("{}{path}", self.place)).json(body)).await
+    /// Sends a POST request and returns once the response headers arrive.
+    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<HttpResponse, HttpError> {
+        Self::send(self.client.post(format!("{}{path}", self.base_url)).json(body)).await
     }
 
-    async fn send(request: RequestBuilder) -> Result<Answer, Failure> {
-        Ok(Answer { response: request.send().await? })
+    async fn send(request: RequestBuilder) -> Result<HttpResponse, HttpError> {
+        Ok(HttpResponse { response: request.send().await? })
     }
 }
 
@@ -182,11 +175,11 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    async fn listen() -> (TcpListener, Server) {
+    async fn listen() -> (TcpListener, HttpClient) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/prefix", listener.local_addr().unwrap());
         let key = HeaderValue::from_static("Bearer key");
-        (listener, Server::new(url.parse().unwrap(), Some(key)).unwrap())
+        (listener, HttpClient::new(url.parse().unwrap(), Some(key)).unwrap())
     }
 
     async fn respond(listener: &TcpListener, response: &str) -> TcpStream {
@@ -206,9 +199,9 @@ mod tests {
 
     #[tokio::test]
     async fn dropping_a_pending_request_closes_the_connection() {
-        let (listener, server) = listen().await;
+        let (listener, client) = listen().await;
         let stream = tokio::select! {
-            _ = server.post("/path", &Value::Null) => panic!("no response was sent"),
+            _ = client.post("/path", &Value::Null) => panic!("no response was sent"),
             stream = respond(&listener, "") => stream,
         };
         assert_closed(stream).await;
@@ -216,43 +209,43 @@ mod tests {
 
     #[tokio::test]
     async fn redirects_are_not_followed_and_connections_are_not_pooled() {
-        let (listener, server) = listen().await;
+        let (listener, client) = listen().await;
         let redirect = "HTTP/1.1 307 Temporary Redirect\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n";
-        let (result, stream) = tokio::join!(server.get("/path", TIMEOUT), respond(&listener, redirect));
+        let (result, stream) = tokio::join!(client.get("/path", TIMEOUT), respond(&listener, redirect));
         assert_eq!(result, Ok((307, Vec::new())));
         assert_closed(stream).await;
     }
 
     #[tokio::test]
-    async fn broken_and_refused_connections_are_distinguished() {
-        let (listener, server) = listen().await;
-        let (result, ()) = tokio::join!(server.get("/path", TIMEOUT), async { drop(respond(&listener, "").await) });
-        assert!(matches!(result, Err(Failure::Broken(_))), "{result:?}");
+    async fn connect_errors_are_distinguished_from_broken_connections() {
+        let (listener, client) = listen().await;
+        let (result, ()) = tokio::join!(client.get("/path", TIMEOUT), async { drop(respond(&listener, "").await) });
+        assert!(matches!(result, Err(HttpError::Broken(_))), "{result:?}");
         drop(listener);
-        assert!(matches!(server.get("/path", TIMEOUT).await, Err(Failure::Connect(_))));
+        assert!(matches!(client.get("/path", TIMEOUT).await, Err(HttpError::Connect(_))));
     }
 
     #[test]
-    fn an_address_is_http_with_a_host() {
-        let read = |text: &str| ServerUrl::from_str(text).map(|place| place.to_string());
-        assert_eq!(read("http://127.0.0.1:8001").unwrap(), "http://127.0.0.1:8001");
-        assert_eq!(read("http://gpu-3/vllm/").unwrap(), "http://gpu-3:80/vllm");
-        assert_eq!(read("http://[::1]:9/").unwrap(), "http://[::1]:9");
-        for wrong in ["https://a:1", "127.0.0.1:8001", "http://", "http://a/?x=1", "http://u:p@a", "tcp://a:1"] {
-            assert_eq!(read(wrong), Err(UrlError), "{wrong}");
+    fn url_requires_http_scheme_and_host() {
+        let parse = |text: &str| ServerUrl::from_str(text).map(|base_url| base_url.to_string());
+        assert_eq!(parse("http://127.0.0.1:8001").unwrap(), "http://127.0.0.1:8001");
+        assert_eq!(parse("http://gpu-3/vllm/").unwrap(), "http://gpu-3:80/vllm");
+        assert_eq!(parse("http://[::1]:9/").unwrap(), "http://[::1]:9");
+        for invalid in ["https://a:1", "127.0.0.1:8001", "http://", "http://a/?x=1", "http://u:p@a", "tcp://a:1"] {
+            assert_eq!(parse(invalid), Err(UrlError), "{invalid}");
         }
     }
 
     #[test]
-    fn a_key_is_one_line_and_never_shown() {
+    fn api_key_is_validated_and_redacted() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
         std::fs::write(&path, "s3cret-key\n").unwrap();
-        let key = read_key(&path).unwrap();
+        let key = read_api_key(&path).unwrap();
         assert_eq!(key.as_bytes(), b"Bearer s3cret-key");
         assert!(!format!("{key:?}").contains("s3cret"));
-        std::fs::write(&path, "two words\n").unwrap();
-        assert!(read_key(&path).unwrap_err().contains("engine-api-key-file"));
-        assert!(read_key(&folder.path().join("none")).is_err());
+        std::fs::write(&path, "invalid key\n").unwrap();
+        assert!(read_api_key(&path).unwrap_err().contains("engine-api-key-file"));
+        assert!(read_api_key(&folder.path().join("none")).is_err());
     }
 }

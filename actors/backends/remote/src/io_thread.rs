@@ -1,13 +1,13 @@
-//! The thread that has the sockets: a small runtime with a task a call, one for health and one for events.
+//! The I/O thread: a single-threaded runtime for HTTP requests, health checks and KV events.
 //!
-//! Owned by the engine; dropping [`Io`] ends the thread, its tasks and their connections. Tasks wait when [`NEWS_MAX`] pieces of
-//! news are unread, and servers with them. Bounds: [`LAUNCHES_MAX`] calls on their way to it; the engine's limit on sequences.
+//! Both channels to the engine are bounded. A full event channel applies backpressure to the
+//! server.
 
-use crate::task_context::News;
-use crate::task_context::Launch;
-use crate::task_context::Shared;
-use crate::task_context::Bell;
-use crate::task_context::Outlet;
+use crate::task_context::IoEvent;
+use crate::task_context::IoRequest;
+use crate::task_context::TaskContext;
+use crate::task_context::EngineNotifier;
+use crate::task_context::EventSender;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -21,10 +21,8 @@ use crate::kv_events::subscriber;
 use crate::health;
 use starling_engine::Waker;
 
-/// News that nobody has read.
-const NEWS_MAX: usize = 4_096;
-/// Calls that have not been begun.
-const LAUNCHES_MAX: usize = 1_024;
+const MAX_PENDING_EVENTS: usize = 4_096;
+const MAX_PENDING_REQUESTS: usize = 1_024;
 
 
 
@@ -33,41 +31,40 @@ const LAUNCHES_MAX: usize = 1_024;
 
 
 
-/// The thread, as the engine holds it.
-pub(crate) struct Io {
-    launches: Option<mpsc::Sender<Launch>>,
-    news: mpsc::Receiver<News>,
-    bell: Arc<Bell>,
+/// Dropping this handle stops the thread and closes its connections.
+pub(crate) struct IoThread {
+    requests: Option<mpsc::Sender<IoRequest>>,
+    events: mpsc::Receiver<IoEvent>,
+    notifier: Arc<EngineNotifier>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Io {
-    /// Starts it.
-    pub(crate) fn start(shared: Shared) -> std::io::Result<Self> {
-        let (launches, inbox) = mpsc::channel(LAUNCHES_MAX);
-        let (sender, news) = mpsc::channel(NEWS_MAX);
-        let bell = Arc::<Bell>::default();
-        let outlet = Outlet { news: sender, bell: bell.clone() };
+impl IoThread {
+    pub(crate) fn start(context: TaskContext) -> std::io::Result<Self> {
+        let (requests, request_rx) = mpsc::channel(MAX_PENDING_REQUESTS);
+        let (sender, events) = mpsc::channel(MAX_PENDING_EVENTS);
+        let notifier = Arc::<EngineNotifier>::default();
+        let event_sender = EventSender { events: sender, notifier: notifier.clone() };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let work = move || {
-            runtime.block_on(serve(Arc::new(shared), inbox, outlet));
-            // Ends every task, and with it its connection.
+            runtime.block_on(serve(Arc::new(context), request_rx, event_sender));
+            // Dropping the tasks closes their connections.
             runtime.shutdown_background();
         };
-        let thread = std::thread::Builder::new().name("sidecar".to_owned()).spawn(work)?;
-        Ok(Self { launches: Some(launches), news, bell, thread: Some(thread) })
+        let thread = std::thread::Builder::new().name("remote-io".to_owned()).spawn(work)?;
+        Ok(Self { requests: Some(requests), events, notifier, thread: Some(thread) })
     }
 
-    /// What to ring when there is news.
-    pub(crate) fn wake_by(&self, wake: Waker) {
-        // Told once; news that came before are read in the first step.
-        drop(self.bell.wake.set(wake));
+    /// Sets the callback that signals pending events.
+    pub(crate) fn set_waker(&self, waker: Waker) {
+        // Only the first waker is kept. The first step drains any earlier events.
+        drop(self.notifier.waker.set(waker));
     }
 
-    /// Begins a call; gives it back when the thread has no room for it now.
-    pub(crate) fn launch(&self, launch: Launch) -> Result<(), Box<Launch>> {
-        let Some(launches) = &self.launches else { return Err(Box::new(launch)) };
-        launches.try_send(launch).map_err(|error| Box::new(error.into_inner()))
+    /// Submits a request, or returns it if the channel is full or closed.
+    pub(crate) fn try_submit(&self, request: IoRequest) -> Result<(), Box<IoRequest>> {
+        let Some(requests) = &self.requests else { return Err(Box::new(request)) };
+        requests.try_send(request).map_err(|error| Box::new(error.into_inner()))
     }
 
     /// Whether the thread has exited, which only a panic causes.
@@ -75,54 +72,54 @@ impl Io {
         self.thread.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
-    /// All news so far; whoever comes later rings again.
-    pub(crate) fn news(&mut self) -> Vec<News> {
-        self.bell.rung.store(false, Ordering::SeqCst);
-        let mut news = Vec::new();
-        while news.len() < NEWS_MAX
-            && let Ok(one) = self.news.try_recv()
+    /// Returns pending events and re-arms the notifier.
+    pub(crate) fn drain_events(&mut self) -> Vec<IoEvent> {
+        self.notifier.notified.store(false, Ordering::SeqCst);
+        let mut events = Vec::new();
+        while events.len() < MAX_PENDING_EVENTS
+            && let Ok(event) = self.events.try_recv()
         {
-            news.push(one);
+            events.push(event);
         }
-        news
+        events
     }
 }
 
-impl Drop for Io {
+impl Drop for IoThread {
     fn drop(&mut self) {
-        drop(self.launches.take());
-        // A task that waits for room goes on and sees that nobody reads.
-        self.news.close();
+        drop(self.requests.take());
+        // Unblock tasks that are waiting for channel capacity.
+        self.events.close();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread of an engine's sockets panicked");
+            tracing::error!("remote engine I/O thread panicked");
         }
     }
 }
 
-async fn serve(shared: Arc<Shared>, mut launches: mpsc::Receiver<Launch>, outlet: Outlet) {
+async fn serve(context: Arc<TaskContext>, mut requests: mpsc::Receiver<IoRequest>, event_sender: EventSender) {
     let mut tasks = JoinSet::new();
-    tasks.spawn(health::watch(shared.clone(), outlet.clone()));
-    tasks.spawn(subscriber::listen(shared.clone(), outlet.clone()));
+    tasks.spawn(health::monitor(context.clone(), event_sender.clone()));
+    tasks.spawn(subscriber::run(context.clone(), event_sender.clone()));
     loop {
-        let launched = tokio::select! {
-            launched = launches.recv() => launched,
+        let received = tokio::select! {
+            received = requests.recv() => received,
             Some(result) = tasks.join_next() => match result {
                 Ok(()) => continue,
                 // A task panicked. Ending the thread fails the engine's next step.
                 Err(_) => return,
             },
         };
-        let Some(mut launch) = launched else { return };
-        let (shared, outlet) = (shared.clone(), outlet.clone());
-        let given_up = std::mem::replace(&mut launch.given_up, oneshot::channel().1);
-        // Dropped when it is given up, and its connection with it.
+        let Some(mut request) = received else { return };
+        let (context, event_sender) = (context.clone(), event_sender.clone());
+        let cancelled = std::mem::replace(&mut request.cancelled, oneshot::channel().1);
+        // Cancellation drops the request future, which closes its connection.
         tasks.spawn(async move {
             tokio::select! {
                 biased;
-                _ = given_up => {}
-                () = request::run(&shared, launch, &outlet) => {}
+                _ = cancelled => {}
+                () = request::run(&context, request, &event_sender) => {}
             }
         });
     }

@@ -1,12 +1,12 @@
-//! An engine in a process of its own, fronted: vLLM, SGLang, llama.cpp, or any server that completes text over HTTP.
+//! Backend for remote engines: vLLM, SGLang, llama.cpp or any OpenAI-compatible completions server.
 //!
-//! Prompts go out as tokens and answers come back as tokens (`dialect`), so that routers' block hashes are exact and an answer
-//! that broke goes on elsewhere. One thread with a small runtime has the sockets (`io`, `call`, `http`), looks after the server's
-//! health and load (`health`, `gauges`) and listens to its KV events (`events`, `zmtp`). The [`Engine`] that a worker steps
-//! (`engine`) never waits for any of that. Called by the node that starts workers.
-//! Never: moves KV blocks; the server keeps its own, so splits, pulls and moves with blocks are not for such a worker.
-//! Bounds: see [`ServerOptions`] and the constants of each file. If the server goes: its sequences end with a typed fault, the
-//! worker says that it is away, and its blocks are forgotten.
+//! Requests and responses carry token IDs where the protocol allows, which keeps routers' block
+//! hashes exact and lets failed requests resume elsewhere. A dedicated I/O thread runs HTTP
+//! requests, health checks and the KV event subscription, so [`Engine`] steps never block.
+//!
+//! The server owns its KV cache, so KV transfer and disaggregated prefill are unsupported. If the
+//! server goes down, its requests fail, the worker becomes unavailable and its block inventory is
+//! cleared.
 
 #![forbid(unsafe_code)]
 
@@ -32,33 +32,33 @@ use starling_engine::model_files;
 use starling_engine::CacheIsolation;
 pub use options::ServerOptions;
 pub use http::ServerUrl;
-pub use protocol::Dialect;
+pub use protocol::EngineProtocol;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use self::checkpoint::CheckpointSource;
-use self::engine::SidecarEngine;
-use self::http::Server;
-use tokenizer::Words;
+use self::engine::RemoteEngine;
+use self::http::HttpClient;
+use tokenizer::TextCodec;
 use starling_engine::Engine;
 
 use starling_engine::identity::KvIdentity;
 use starling_engine::LoadError;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
-use starling_engine::Progress;
+use starling_engine::ProgressUpdate;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-pub use options::Endpoint;
+pub use options::ZmqEndpoint;
 pub use options::EndpointError;
 pub use http::UrlError;
 
-/// Tokens of our blocks; the server's own may be any multiple or part of that.
-const BLOCK_TOKENS: u32 = 16;
+/// Block size for routing, in tokens. The server's block size may be a multiple or a divisor of it.
+const BLOCK_SIZE: u32 = 16;
 
 
 
@@ -68,88 +68,90 @@ const BLOCK_TOKENS: u32 = 16;
 
 
 
-/// A tokenizer and the way to a server. Its engines are all the same server, so there should be one.
-pub struct SidecarModel {
+/// A model served by a remote engine. All its engines would share one server, so create only one.
+pub struct RemoteModel {
     card: ModelCard,
     bundle: TokenizerBundle,
     limits: EngineLimits,
-    server: Arc<Server>,
-    words: Arc<Words>,
+    client: Arc<HttpClient>,
+    codec: Arc<TextCodec>,
     options: ServerOptions,
     source: CheckpointSource,
-    /// Whether the server's cache may hold a salted prompt. Kept here to survive restarts of the worker actor.
+    /// Whether the server's cache may hold a salted prompt. Kept here to survive restarts of the
+    /// worker actor.
     has_salted_prompts: Arc<AtomicBool>,
 }
 
-impl fmt::Debug for SidecarModel {
+impl fmt::Debug for RemoteModel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SidecarModel({} at {})", self.options.dialect, self.options.url)
+        write!(f, "RemoteModel({} at {})", self.options.protocol, self.options.url)
     }
 }
 
-impl SidecarModel {
-    /// Reads the tokenizer at `options.path`: a GGUF file, or a Hugging Face folder, which needs no weights. The server is not
-    /// asked yet: it may start later.
+impl RemoteModel {
+    /// Loads the tokenizer from `options.path`, a GGUF file or a Hugging Face directory with or
+    /// without weights. The server need not be running yet.
     ///
     /// # Errors
-    /// Those of reading the files; [`LoadError::Options`] without a path, for a key file that cannot be used, or for a
-    /// tokenizer that a server of text alone does not do for.
+    /// Fails if the files cannot be read. Returns [`LoadError::Options`] for a missing path, an
+    /// invalid API key file, or a tokenizer that is incompatible with a text-only server.
     pub fn load(
         options: &ModelOptions,
         server: &ServerOptions,
-        progress: &mut dyn FnMut(Progress),
+        progress: &mut dyn FnMut(ProgressUpdate),
     ) -> Result<Self, LoadError> {
-        let wanted = || format!("an engine of kind {} needs the model's tokenizer: give --model PATH", server.dialect);
-        let path = options.path.as_ref().ok_or_else(|| LoadError::Options(wanted()))?;
-        let voice = model_files::voice_from(path)?;
-        let id = options.served_name.clone().map_or_else(|| model_files::suggested_name(path), Ok)?;
+        let missing_path = || format!("engine {} needs the model's tokenizer; set --model PATH", server.protocol);
+        let path = options.path.as_ref().ok_or_else(|| LoadError::Options(missing_path()))?;
+        let metadata = model_files::read_metadata(path)?;
+        let id = options.served_name.clone().map_or_else(|| model_files::default_model_name(path), Ok)?;
         let malformed = |reason| LoadError::Malformed { path: path.clone(), reason };
-        let words = Words::new(&voice.bundle, &voice.eos_ids, voice.vocab_size).map_err(malformed)?;
-        if server.dialect == Dialect::OpenAi && !words.joins_anywhere() {
+        let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size).map_err(malformed)?;
+        if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
             return Err(LoadError::Options(format!(
-                "{}: with --engine openai the tokenizer must give the same text whether it reads it whole or in pieces",
+                "{}: --engine openai requires a tokenizer that round-trips text encoded in separate chunks",
                 path.display()
             )));
         }
-        let key = server.key_file.as_deref().map(http::read_key).transpose().map_err(LoadError::Options)?;
-        let client = Server::new(server.url.clone(), key)
+        let key = server.key_file.as_deref().map(http::read_api_key).transpose().map_err(LoadError::Options)?;
+        let client = HttpClient::new(server.url.clone(), key)
             .map_err(|error| LoadError::Options(format!("failed to create the HTTP client: {error}")))?;
-        let bundle_digest = voice.bundle.digest();
-        let mut on_hashed = |share| progress(Progress { stage: "hashing", share });
+        let bundle_digest = metadata.bundle.digest();
+        let mut on_hashed = |fraction| progress(ProgressUpdate { stage: "hashing", fraction });
         let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
         let checkpoint = source.loaded.clone();
-        // What the engine reports later changes the model version but not this seed. That is safe because an external
-        // engine's block hashes are only routing hints: its KV is never transferred.
+        // What the engine reports later changes the model version but not this seed. That is safe
+        // because an external engine's block hashes are only routing hints: its KV is never
+        // transferred.
         let identity = KvIdentity {
             model: &id,
             checkpoint: &checkpoint,
-            numerics: server.dialect.label(),
+            numerics: server.protocol.label(),
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
-        // Until the server says how many it has: enough for all sequences at their longest.
-        let blocks = voice.context_length.div_ceil(BLOCK_TOKENS).saturating_mul(options.sequences_max);
+        // Until the server reports its capacity, assume that every sequence fits at full length.
+        let blocks = metadata.context_length.div_ceil(BLOCK_SIZE).saturating_mul(options.max_num_seqs);
         Ok(Self {
             card: ModelCard {
                 hash_seed: identity.hash_seed(),
                 id,
-                architecture: server.dialect.label().to_owned(),
+                architecture: server.protocol.label().to_owned(),
                 checkpoint,
-                context_length: voice.context_length,
-                vocab_size: voice.vocab_size,
-                block_tokens: BLOCK_TOKENS,
+                context_length: metadata.context_length,
+                vocab_size: metadata.vocab_size,
+                block_size: BLOCK_SIZE,
                 bundle_digest,
-                eos_ids: voice.eos_ids,
+                eos_ids: metadata.eos_ids,
             },
-            bundle: voice.bundle,
+            bundle: metadata.bundle,
             limits: EngineLimits {
-                sequences_max: options.sequences_max,
-                waiting_max: options.waiting_max,
-                batch_tokens_max: options.batch_tokens_max,
+                max_num_seqs: options.max_num_seqs,
+                max_waiting: options.max_waiting,
+                max_num_batched_tokens: options.max_num_batched_tokens,
                 kv_blocks: blocks,
             },
-            server: Arc::new(client),
-            words: Arc::new(words),
+            client: Arc::new(client),
+            codec: Arc::new(codec),
             options: server.clone(),
             source,
             has_salted_prompts: Arc::default(),
@@ -157,7 +159,7 @@ impl SidecarModel {
     }
 }
 
-impl LoadedModel for SidecarModel {
+impl LoadedModel for RemoteModel {
     fn card(&self) -> &ModelCard {
         &self.card
     }
@@ -167,16 +169,16 @@ impl LoadedModel for SidecarModel {
     }
 
     fn cache_isolation(&self) -> CacheIsolation {
-        match self.options.dialect {
-            Dialect::Vllm | Dialect::Sglang => CacheIsolation::Salted,
-            Dialect::LlamaCpp => CacheIsolation::DisablesCache,
-            Dialect::OpenAi => CacheIsolation::Unsupported,
+        match self.options.protocol {
+            EngineProtocol::Vllm | EngineProtocol::Sglang => CacheIsolation::Salted,
+            EngineProtocol::LlamaCpp => CacheIsolation::DisablesCache,
+            EngineProtocol::OpenAi => CacheIsolation::Unsupported,
         }
     }
 
-    fn engine(&self) -> Box<dyn Engine> {
-        // No layout: its blocks are not for anybody else.
+    fn create_engine(&self) -> Box<dyn Engine> {
+        // The layout digest is unused because blocks are never transferred.
         let capabilities = Capabilities { card: self.card.clone(), layout_digest: 0, limits: self.limits.clone() };
-        Box::new(SidecarEngine::start(capabilities, self))
+        Box::new(RemoteEngine::start(capabilities, self))
     }
 }

@@ -1,7 +1,6 @@
-//! One sequence's call: posted, its answer read event by event, the end told in any case.
+//! Sends one completion request and streams the response to the engine.
 //!
-//! Called by `io`, as a task of its thread, which ends when the engine drops the other end of `given_up`. Bounds: the timeouts
-//! of [`super::watchdog`]; the news channel, on which it waits, and the server with it.
+//! Unless canceled, the task always sends a final chunk. [`super::watchdog`] enforces the timeouts.
 
 use std::time::Duration;
 
@@ -9,113 +8,112 @@ use serde_json::Value;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use crate::protocol::types::Chunk;
-use crate::protocol::types::End;
-use crate::protocol::fields::message;
-use crate::http::Answer;
-use crate::http::Failure;
-use crate::task_context::Launch;
-use crate::task_context::News;
-use crate::task_context::Outlet;
-use crate::task_context::Shared;
-use crate::sse::Events;
-use starling_engine::SequenceFault;
+use crate::protocol::types::ResponseChunk;
+use crate::protocol::types::StreamEnd;
+use crate::protocol::fields::error_message;
+use crate::http::HttpResponse;
+use crate::http::HttpError;
+use crate::task_context::IoRequest;
+use crate::task_context::IoEvent;
+use crate::task_context::EventSender;
+use crate::task_context::TaskContext;
+use crate::sse::SseDecoder;
+use starling_engine::SequenceError;
 
 /// Timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a call to its end.
-pub(crate) async fn run(shared: &Shared, launch: Launch, outlet: &Outlet) {
-    let Launch { id, call, mut reader, .. } = launch;
+pub(crate) async fn run(context: &TaskContext, request: IoRequest, sender: &EventSender) {
+    let IoRequest { id, http_request, mut parser, .. } = request;
     let mut outcome = "ok";
-    let spoken = async {
-        let answer = shared.server.post(call.path, &call.body).await?;
-        if answer.status() != 200 {
-            return Ok(Some(refused(answer).await));
+    let result = async {
+        let response = context.client.post(http_request.path, &http_request.body).await?;
+        if response.status() != 200 {
+            return Ok(Some(parse_error_response(response).await));
         }
-        listen(answer, |data| {
+        read_stream(response, |data| {
             let chunk = match data {
-                Some(data) => reader.read(data),
-                None => Ok(reader.close()),
+                Some(data) => parser.parse_event(data),
+                None => Ok(parser.finish()),
             };
-            let chunk = chunk.unwrap_or_else(|reason| failed(SequenceFault::Gone(reason)));
-            if let Some(End::Fault(fault)) = &chunk.end {
-                outcome = label(fault);
+            let chunk = chunk.unwrap_or_else(|reason| error_chunk(SequenceError::Unavailable(reason)));
+            if let Some(StreamEnd::Error(error)) = &chunk.end {
+                outcome = outcome_label(error);
             }
-            let last = chunk.end.is_some();
+            let is_last = chunk.end.is_some();
             async move {
-                outlet.send(News::Chunk(id, chunk)).await;
-                last
+                sender.send(IoEvent::Chunk(id, chunk)).await;
+                is_last
             }
         })
         .await
     };
-    let spoken: Result<Option<SequenceFault>, Failure> = spoken.await;
-    let fault = match spoken {
+    let result: Result<Option<SequenceError>, HttpError> = result.await;
+    let error = match result {
         Ok(None) => None,
-        Ok(Some(fault)) => Some(fault),
-        Err(failure) => {
-            shared.doubt.notify_one();
-            Some(SequenceFault::Gone(format!("{} at {}: {failure}", shared.dialect, shared.server.place())))
+        Ok(Some(error)) => Some(error),
+        Err(error) => {
+            context.health_check_trigger.notify_one();
+            Some(SequenceError::Unavailable(format!("{} at {}: {error}", context.protocol, context.client.base_url())))
         }
     };
-    let outcome = fault.as_ref().map_or(outcome, label);
-    metrics::counter!(Metric::EngineCalls.name(), "engine" => shared.dialect.label(), "outcome" => outcome)
+    let outcome = error.as_ref().map_or(outcome, outcome_label);
+    metrics::counter!(Metric::EngineRequests.name(), "engine" => context.protocol.label(), "outcome" => outcome)
         .increment(1);
-    if let Some(fault) = fault {
-        outlet.send(News::Chunk(id, failed(fault))).await;
+    if let Some(error) = error {
+        sender.send(IoEvent::Chunk(id, error_chunk(error))).await;
     }
 }
 
-fn label(fault: &SequenceFault) -> &'static str {
-    match fault {
-        SequenceFault::Gone(_) => "gone",
-        SequenceFault::Busy(_) => "busy",
-        SequenceFault::Refused(_) => "rejected",
+fn outcome_label(error: &SequenceError) -> &'static str {
+    match error {
+        SequenceError::Unavailable(_) => "gone",
+        SequenceError::Busy(_) => "busy",
+        SequenceError::Rejected(_) => "rejected",
     }
 }
 
-fn failed(fault: SequenceFault) -> Chunk {
-    Chunk { end: Some(End::Fault(fault)), ..Chunk::default() }
+fn error_chunk(error: SequenceError) -> ResponseChunk {
+    ResponseChunk { end: Some(StreamEnd::Error(error)), ..ResponseChunk::default() }
 }
 
-/// Gives each event to `take`, and `None` at the end of the stream; until that says that it was the last one. A fault when it
-/// never does.
-async fn listen<F: Future<Output = bool>>(
-    mut answer: Answer,
-    mut take: impl FnMut(Option<&Value>) -> F,
-) -> Result<Option<SequenceFault>, Failure> {
-    let (mut events, mut data) = (Events::default(), Vec::new());
-    while let Some(bytes) = answer.bytes().await? {
-        events.push(&bytes, &mut data).map_err(|_| Failure::TooLong)?;
+/// Passes each event to `on_event`, then `None` at the end of the stream, stopping once it returns
+/// true. Returns a sequence error if it never does.
+async fn read_stream<F: Future<Output = bool>>(
+    mut response: HttpResponse,
+    mut on_event: impl FnMut(Option<&Value>) -> F,
+) -> Result<Option<SequenceError>, HttpError> {
+    let (mut decoder, mut data) = (SseDecoder::default(), Vec::new());
+    while let Some(bytes) = response.next_chunk().await? {
+        decoder.push(&bytes, &mut data).map_err(|_| HttpError::BodyTooLarge)?;
         for data in data.drain(..) {
             if data == b"[DONE]" {
-                return Ok((!take(None).await).then(unfinished));
+                return Ok((!on_event(None).await).then(truncated_stream_error));
             }
             let Ok(value) = serde_json::from_slice::<Value>(&data) else {
-                return Ok(Some(SequenceFault::Gone("the server sent an event that is not JSON".to_owned())));
+                return Ok(Some(SequenceError::Unavailable("the server sent an event that is not JSON".to_owned())));
             };
-            if take(Some(&value)).await {
+            if on_event(Some(&value)).await {
                 return Ok(None);
             }
         }
     }
-    Ok((!take(None).await).then(unfinished))
+    Ok((!on_event(None).await).then(truncated_stream_error))
 }
 
-fn unfinished() -> SequenceFault {
-    SequenceFault::Gone("the server ended the stream before the answer".to_owned())
+fn truncated_stream_error() -> SequenceError {
+    SequenceError::Unavailable("the server closed the stream before the response was complete".to_owned())
 }
 
-/// What a status that is not 200 means.
-async fn refused(answer: Answer) -> SequenceFault {
-    let status = answer.status();
-    let body = timeout(ERROR_BODY_TIMEOUT, answer.rest()).await.ok().and_then(Result::ok).unwrap_or_default();
-    let said = serde_json::from_slice(&body).ok().and_then(|value: Value| message(&value));
-    let said = said.map_or_else(|| format!("status {status}"), |said| format!("status {status}: {said}"));
+/// Classifies a non-200 response.
+async fn parse_error_response(response: HttpResponse) -> SequenceError {
+    let status = response.status();
+    let body = timeout(ERROR_BODY_TIMEOUT, response.read_body()).await.ok().and_then(Result::ok).unwrap_or_default();
+    let reason = serde_json::from_slice(&body).ok().and_then(|value: Value| error_message(&value));
+    let reason = reason.map_or_else(|| format!("status {status}"), |reason| format!("status {status}: {reason}"));
     match status {
-        400 | 413 | 422 => SequenceFault::Refused(said),
-        429 | 503 => SequenceFault::Busy(said),
-        _ => SequenceFault::Gone(said),
+        400 | 413 | 422 => SequenceError::Rejected(reason),
+        429 | 503 => SequenceError::Busy(reason),
+        _ => SequenceError::Unavailable(reason),
     }
 }

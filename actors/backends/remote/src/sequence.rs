@@ -1,125 +1,118 @@
-//! One sequence on its way through a server: what it asked for, what came, when it ends. Pure.
+//! State of one sequence running on a remote server.
 //!
-//! Called by the engine with each chunk. Watches over what the contract promises whatever the server does: ids below the
-//! vocabulary, the budget, stop tokens, an end token at the end of an answer that stopped.
+//! Enforces the engine contract regardless of server behavior: token IDs are in the vocabulary,
+//! token limits and stop tokens apply, and a stopped output ends with its stop token.
 
 use std::time::Instant;
 
 use starling_ids::TokenId;
 
-use crate::protocol::types::Chunk;
-use crate::protocol::types::End;
+use crate::protocol::types::ResponseChunk;
+use crate::protocol::types::StreamEnd;
 use starling_engine::SequenceDelta;
-use starling_engine::SequenceFault;
+use starling_engine::SequenceError;
 use starling_engine::SequenceRequest;
 use starling_engine::stall::StallTimer;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::sampling::SampledToken;
 
-/// See the module.
 #[derive(Debug)]
-pub(crate) struct Flight {
+pub(crate) struct RemoteSequence {
     pub(crate) request: SequenceRequest,
-    /// Tokens that came.
-    pub(crate) said: u32,
-    /// Prompt tokens that the server had cached, as it says, or as its events let one guess.
-    pub(crate) cached: u32,
-    /// The server said so.
-    pub(crate) cached_told: bool,
-    /// What it said, on its way to the caller with the next tokens.
-    untold: Option<u32>,
-    /// When it was sent.
-    pub(crate) sent: Instant,
-    /// When its last token came.
-    pub(crate) last: Option<Instant>,
+    pub(crate) num_output_tokens: u32,
+    /// Cached prompt tokens, as reported by the server or estimated from KV events.
+    pub(crate) num_cached_tokens: u32,
+    /// Whether the server reported `num_cached_tokens`.
+    pub(crate) cached_reported: bool,
+    /// A reported count to include in the next delta.
+    pending_cached_tokens: Option<u32>,
+    pub(crate) sent_at: Instant,
+    /// `None` until the first token arrives.
+    pub(crate) last_token_at: Option<Instant>,
     /// Time since the last chunk.
     pub(crate) stall_timer: StallTimer,
 }
 
-/// What a chunk means.
 #[derive(Debug)]
-pub(crate) struct Landed {
-    /// For the caller, when there is anything.
+pub(crate) struct ChunkOutcome {
+    /// `None` if the chunk has neither tokens nor a finish reason.
     pub(crate) delta: Option<SequenceDelta>,
-    /// Why it failed, if it did.
-    pub(crate) fault: Option<SequenceFault>,
+    pub(crate) error: Option<SequenceError>,
 }
 
-impl Flight {
-    /// Sent now.
-    pub(crate) fn new(request: SequenceRequest, cached: u32, now: Instant) -> Self {
+impl RemoteSequence {
+    pub(crate) fn new(request: SequenceRequest, num_cached_tokens: u32, now: Instant) -> Self {
         Self {
             request,
-            said: 0,
-            cached,
-            cached_told: false,
-            untold: None,
-            sent: now,
-            last: None,
+            num_output_tokens: 0,
+            num_cached_tokens,
+            cached_reported: false,
+            pending_cached_tokens: None,
+            sent_at: now,
+            last_token_at: None,
             stall_timer: StallTimer::default(),
         }
     }
 
-    /// Blocks that its tokens fill.
-    pub(crate) fn blocks(&self, block_tokens: usize) -> u64 {
-        (self.request.prompt.len() + self.said as usize).div_ceil(block_tokens.max(1)) as u64
+    pub(crate) fn num_blocks(&self, block_size: usize) -> u64 {
+        (self.request.prompt.len() + self.num_output_tokens as usize).div_ceil(block_size.max(1)) as u64
     }
 
-    /// Takes what came.
-    pub(crate) fn take(&mut self, chunk: Chunk, eos: &[TokenId], vocab: u32) -> Landed {
+    /// Validates a response chunk and converts it to a delta.
+    pub(crate) fn apply_chunk(&mut self, chunk: ResponseChunk, eos: &[TokenId], vocab: u32) -> ChunkOutcome {
         self.stall_timer.reset();
-        let Chunk { mut tokens, cached, end } = chunk;
-        if let Some(odd) = tokens.iter().find(|token| token.id >= vocab) {
-            let said =
-                format!("the server says token {}, the model has {vocab}: is --model the server's model?", odd.id);
-            return self.fail(SequenceFault::Gone(said));
+        let ResponseChunk { mut tokens, cached_tokens, end } = chunk;
+        if let Some(invalid) = tokens.iter().find(|token| token.id >= vocab) {
+            let reason =
+                format!("the server returned token {} but the vocabulary size is {vocab}; check that --model matches the server", invalid.id);
+            return self.fail(SequenceError::Unavailable(reason));
         }
-        let finish = match self.cut(&mut tokens) {
+        let finish = match self.truncate_at_stop(&mut tokens) {
             Some(finish) => Some(finish),
             None => match end {
                 None => None,
-                Some(End::Length) => Some(FinishReason::Length),
-                Some(End::Stop { told }) => {
-                    // The last token of an answer that stopped is the one that ended it.
-                    if !told && let Some(eos) = eos.first() {
+                Some(StreamEnd::Length) => Some(FinishReason::Length),
+                Some(StreamEnd::Stop { has_stop_token }) => {
+                    // A stopped output must end with a stop token.
+                    if !has_stop_token && let Some(eos) = eos.first() {
                         tokens.push(SampledToken { id: *eos, logprob: None, top: Vec::new() });
                     }
                     Some(FinishReason::Stop)
                 }
-                Some(End::Fault(fault)) => return self.fail(fault),
+                Some(StreamEnd::Error(error)) => return self.fail(error),
             },
         };
-        self.said = self.said.saturating_add(u32::try_from(tokens.len()).unwrap_or(u32::MAX));
-        let cached = cached.map(|cached| cached.min(u32::try_from(self.request.prompt.len()).unwrap_or(u32::MAX)));
+        self.num_output_tokens = self.num_output_tokens.saturating_add(u32::try_from(tokens.len()).unwrap_or(u32::MAX));
+        let cached = cached_tokens.map(|cached| cached.min(u32::try_from(self.request.prompt.len()).unwrap_or(u32::MAX)));
         if let Some(cached) = cached {
-            (self.cached, self.cached_told, self.untold) = (cached, true, Some(cached));
+            (self.num_cached_tokens, self.cached_reported, self.pending_cached_tokens) = (cached, true, Some(cached));
         }
         if tokens.is_empty() && finish.is_none() {
-            return Landed { delta: None, fault: None };
+            return ChunkOutcome { delta: None, error: None };
         }
-        let delta = SequenceDelta { id: self.request.id, tokens, cached_tokens: self.untold.take(), finish };
-        Landed { delta: Some(delta), fault: None }
+        let delta = SequenceDelta { id: self.request.id, tokens, cached_tokens: self.pending_cached_tokens.take(), finish };
+        ChunkOutcome { delta: Some(delta), error: None }
     }
 
-    /// Cuts tokens off behind a stop token or the budget, where the server went on.
-    fn cut(&self, tokens: &mut Vec<SampledToken>) -> Option<FinishReason> {
-        let (stop, said) = (&self.request.stop, self.said as usize);
-        let least = (stop.tokens_min as usize).saturating_sub(self.request.answered as usize);
-        let ends = |(at, token): (usize, &SampledToken)| said + at >= least && stop.token_ids.contains(&token.id);
-        let room = (stop.tokens_max as usize).saturating_sub(said);
-        let stopped = tokens.iter().enumerate().position(ends).filter(|at| *at < room);
-        if let Some(at) = stopped {
-            tokens.truncate(at + 1);
+    /// Drops tokens that the server generated past a stop token or the token limit.
+    fn truncate_at_stop(&self, tokens: &mut Vec<SampledToken>) -> Option<FinishReason> {
+        let (stop, num_output_tokens) = (&self.request.stop, self.num_output_tokens as usize);
+        let min_tokens = (stop.min_tokens as usize).saturating_sub(self.request.resumed_tokens as usize);
+        let is_stop = |(index, token): (usize, &SampledToken)| num_output_tokens + index >= min_tokens && stop.token_ids.contains(&token.id);
+        let remaining = (stop.max_tokens as usize).saturating_sub(num_output_tokens);
+        let stop_index = tokens.iter().enumerate().position(is_stop).filter(|index| *index < remaining);
+        if let Some(index) = stop_index {
+            tokens.truncate(index + 1);
             return Some(FinishReason::Stop);
         }
-        let over = tokens.len() > room;
-        tokens.truncate(room);
-        over.then_some(FinishReason::Length)
+        let exceeds_limit = tokens.len() > remaining;
+        tokens.truncate(remaining);
+        exceeds_limit.then_some(FinishReason::Length)
     }
 
-    fn fail(&self, fault: SequenceFault) -> Landed {
+    fn fail(&self, error: SequenceError) -> ChunkOutcome {
         let (id, finish) = (self.request.id, Some(FinishReason::Error));
         let delta = SequenceDelta { id, tokens: Vec::new(), cached_tokens: None, finish };
-        Landed { delta: Some(delta), fault: Some(fault) }
+        ChunkOutcome { delta: Some(delta), error: Some(error) }
     }
 }

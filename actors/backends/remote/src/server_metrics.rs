@@ -1,6 +1,6 @@
-//! How busy a server says it is, from the text of its `/metrics`. Pure.
+//! Parses a server's load from its Prometheus `/metrics` output.
 //!
-//! Called by `health`. Series of several engines behind one server are added up, shares averaged. What is not there stays unknown.
+//! If a server runs several engines, counts are summed and utilization is averaged.
 
 /// Counters that advance only when the server computes.
 const PROGRESS_COUNTERS: &[&str] = &[
@@ -11,44 +11,41 @@ const PROGRESS_COUNTERS: &[&str] = &[
     "llamacpp:n_decode_total",
 ];
 
-/// A server's own account.
+/// Load reported by the server. Missing metrics are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct ServerLoad {
-    /// Sequences in its batch.
     pub(crate) running: Option<u32>,
-    /// Sequences queued in it.
     pub(crate) waiting: Option<u32>,
-    /// Share of its KV memory in use, 0 to 1.
-    pub(crate) kv_share: Option<f64>,
-    /// Tokens that its KV memory holds.
-    pub(crate) kv_tokens: Option<u64>,
+    /// Fraction of the KV cache in use, from 0 to 1.
+    pub(crate) kv_usage: Option<f64>,
+    pub(crate) kv_capacity_tokens: Option<u64>,
     /// Sum of the [`PROGRESS_COUNTERS`]; only changes are meaningful.
     pub(crate) progress: Option<u64>,
 }
 
 /// Reads the samples of vLLM, SGLang and llama.cpp.
-pub(crate) fn read(text: &str) -> ServerLoad {
-    let samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::read).collect();
+pub(crate) fn parse(text: &str) -> ServerLoad {
+    let samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::parse).collect();
     let values = |names: &[&str]| -> Vec<f64> {
-        let named = samples.iter().filter(|sample| names.contains(&sample.name)).map(|sample| sample.value);
-        named.filter(|value| value.is_finite() && *value >= 0.0).collect()
+        let matching = samples.iter().filter(|sample| names.contains(&sample.name)).map(|sample| sample.value);
+        matching.filter(|value| value.is_finite() && *value >= 0.0).collect()
     };
     let sum = |names: &[&str]| {
         let values = values(names);
-        // Saturates, as counts of sequences should.
+        // The integer casts below saturate.
         (!values.is_empty()).then(|| values.iter().sum::<f64>())
     };
-    let shares = values(&["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc", "sglang:token_usage"]);
-    let share = (!shares.is_empty()).then(|| shares.iter().sum::<f64>() / shares.len() as f64);
-    let blocks: u64 = samples.iter().filter_map(Sample::vllm_tokens).sum();
+    let usages = values(&["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc", "sglang:token_usage"]);
+    let usage = (!usages.is_empty()).then(|| usages.iter().sum::<f64>() / usages.len() as f64);
+    let vllm_capacity: u64 = samples.iter().filter_map(Sample::vllm_kv_capacity).sum();
     ServerLoad {
         running: sum(&["vllm:num_requests_running", "sglang:num_running_reqs", "llamacpp:requests_processing"])
             .map(|value| value as u32),
         waiting: sum(&["vllm:num_requests_waiting", "sglang:num_queue_reqs", "llamacpp:requests_deferred"])
             .map(|value| value as u32),
         progress: sum(PROGRESS_COUNTERS).map(|value| value as u64),
-        kv_share: share.map(|share| share.clamp(0.0, 1.0)),
-        kv_tokens: sum(&["sglang:max_total_num_tokens"]).map(|value| value as u64).or((blocks > 0).then_some(blocks)),
+        kv_usage: usage.map(|usage| usage.clamp(0.0, 1.0)),
+        kv_capacity_tokens: sum(&["sglang:max_total_num_tokens"]).map(|value| value as u64).or((vllm_capacity > 0).then_some(vllm_capacity)),
     }
 }
 
@@ -60,7 +57,7 @@ struct Sample<'a> {
 }
 
 impl<'a> Sample<'a> {
-    fn read(line: &'a str) -> Option<Self> {
+    fn parse(line: &'a str) -> Option<Self> {
         if line.starts_with('#') {
             return None;
         }
@@ -70,14 +67,15 @@ impl<'a> Sample<'a> {
     }
 
     fn label(&self, name: &str) -> Option<u64> {
-        // Names end like others: `block_size`, `hash_block_size`.
-        let begins = format!("{name}=\"");
-        let told = self.labels.split(',').find_map(|label| label.trim_start().strip_prefix(&begins))?;
-        told.trim_end_matches('"').parse().ok()
+        // Match from the start, because `block_size` is a suffix of `hash_block_size`.
+        let prefix = format!("{name}=\"");
+        let value = self.labels.split(',').find_map(|label| label.trim_start().strip_prefix(&prefix))?;
+        value.trim_end_matches('"').parse().ok()
     }
 
-    /// Tokens of vLLM's pool, which it tells in the labels of a constant, or by its blocks in older versions.
-    fn vllm_tokens(&self) -> Option<u64> {
+    /// KV capacity in tokens, from the labels of vLLM's info metric. Older versions report only
+    /// blocks.
+    fn vllm_kv_capacity(&self) -> Option<u64> {
         if self.name != "vllm:cache_config_info" {
             return None;
         }
@@ -91,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vllm_is_read() {
+    fn parses_vllm_metrics() {
         let text = "# HELP vllm:num_requests_running Number\n# TYPE vllm:num_requests_running gauge\n\
             vllm:num_requests_running{engine=\"0\",model_name=\"m\"} 3.0\nvllm:num_requests_running{engine=\"1\",model_name=\"m\"} 2.0\n\
             vllm:num_requests_waiting{engine=\"0\",model_name=\"m\"} 7.0\nvllm:kv_cache_usage_perc{engine=\"0\",model_name=\"m\"} 0.25\n\
@@ -99,39 +97,40 @@ mod tests {
         let load = ServerLoad {
             running: Some(5),
             waiting: Some(7),
-            kv_share: Some(0.25),
-            kv_tokens: Some(16_000),
+            kv_usage: Some(0.25),
+            kv_capacity_tokens: Some(16_000),
             progress: None,
         };
-        assert_eq!(read(text), load);
+        assert_eq!(parse(text), load);
     }
 
-    /// As vLLM 0.32.0 on a CPU says it, less some labels. A model with several kinds of layers has fewer tokens than its blocks hold.
+    /// Abridged output of vLLM 0.32.0 on a CPU. A hybrid model holds fewer tokens than its block
+    /// count suggests.
     #[test]
-    fn a_pool_of_vllm_is_as_large_as_it_says() {
-        let told = "vllm:cache_config_info{_block_size_resolved=\"True\",hash_block_size=\"8\",block_size=\"32\",engine=\"0\",\
+    fn vllm_capacity_prefers_reported_token_count() {
+        let series = "vllm:cache_config_info{_block_size_resolved=\"True\",hash_block_size=\"8\",block_size=\"32\",engine=\"0\",\
             kv_cache_dtype_skip_layers=\"[]\",num_cpu_blocks=\"None\",num_gpu_blocks=\"1456\"";
-        assert_eq!(read(&format!("{told}}} 1.0")).kv_tokens, Some(46_592));
-        assert_eq!(read(&format!("{told},kv_cache_size_tokens=\"40000\"}} 1.0")).kv_tokens, Some(40_000));
-        assert_eq!(read(&format!("{told},kv_cache_size_tokens=\"None\"}} 1.0")).kv_tokens, Some(46_592));
+        assert_eq!(parse(&format!("{series}}} 1.0")).kv_capacity_tokens, Some(46_592));
+        assert_eq!(parse(&format!("{series},kv_cache_size_tokens=\"40000\"}} 1.0")).kv_capacity_tokens, Some(40_000));
+        assert_eq!(parse(&format!("{series},kv_cache_size_tokens=\"None\"}} 1.0")).kv_capacity_tokens, Some(46_592));
     }
 
     #[test]
-    fn sglang_and_llama_cpp_are_read_and_nonsense_is_not() {
+    fn parses_sglang_and_llama_cpp_and_ignores_invalid_samples() {
         let text = "sglang:num_running_reqs{model_name=\"m\"} 4.0\nsglang:num_queue_reqs{model_name=\"m\"} 1.0\n\
             sglang:token_usage{model_name=\"m\"} 0.5\nsglang:max_total_num_tokens{model_name=\"m\"} 4096\n";
         let load = ServerLoad {
             running: Some(4),
             waiting: Some(1),
-            kv_share: Some(0.5),
-            kv_tokens: Some(4_096),
+            kv_usage: Some(0.5),
+            kv_capacity_tokens: Some(4_096),
             progress: None,
         };
-        assert_eq!(read(text), load);
-        let load = read("llamacpp:requests_processing 2\nllamacpp:requests_deferred 9\n");
-        assert_eq!((load.running, load.waiting, load.kv_share), (Some(2), Some(9), None));
+        assert_eq!(parse(text), load);
+        let load = parse("llamacpp:requests_processing 2\nllamacpp:requests_deferred 9\n");
+        assert_eq!((load.running, load.waiting, load.kv_usage), (Some(2), Some(9), None));
         assert_eq!(
-            read("vllm:num_requests_running NaN\n{} {}\n\nvllm:num_requests_waiting{ -1"),
+            parse("vllm:num_requests_running NaN\n{} {}\n\nvllm:num_requests_waiting{ -1"),
             ServerLoad::default()
         );
     }

@@ -1,33 +1,31 @@
-//! Bytes of a server-sent event stream to the data of its events. Pure.
-//!
-//! Called by `call` with what the socket gave. Comments and other fields are passed over. Bounds: [`EVENT_MAX`] bytes an event.
+//! Incremental decoder for server-sent events. Only `data` fields are kept.
 
-/// Bytes of one event; a server's step says far less.
-pub const EVENT_MAX: usize = 4 << 20;
+/// Maximum size of one event.
+pub const MAX_EVENT_BYTES: usize = 4 << 20;
 
-/// An event longer than anything a server sends.
+/// An event exceeded [`MAX_EVENT_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("server-sent event exceeds {EVENT_MAX} bytes")]
-pub struct TooLong;
+#[error("server-sent event exceeds {MAX_EVENT_BYTES} bytes")]
+pub struct EventTooLarge;
 
-/// Cuts a stream into events.
+/// Splits a byte stream into event payloads.
 #[derive(Debug, Default)]
-pub struct Events {
-    /// A line that has not ended.
+pub struct SseDecoder {
+    /// The current incomplete line.
     line: Vec<u8>,
-    /// Data of an event that has not ended.
+    /// Payload of the current incomplete event.
     data: Vec<u8>,
-    /// The event has data, perhaps of no bytes.
-    any: bool,
+    /// Whether the event has a `data` field, which may be empty.
+    has_data: bool,
 }
 
-impl Events {
-    /// Takes bytes; appends the data of every event that ends in them.
-    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), TooLong> {
+impl SseDecoder {
+    /// Consumes `bytes` and appends the payload of each completed event to `out`.
+    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), EventTooLarge> {
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(part);
-            if self.line.len() + self.data.len() > EVENT_MAX {
-                return Err(TooLong);
+            if self.line.len() + self.data.len() > MAX_EVENT_BYTES {
+                return Err(EventTooLarge);
             }
             if part.ends_with(b"\n") {
                 let line = std::mem::take(&mut self.line);
@@ -41,13 +39,13 @@ impl Events {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         if line.is_empty() {
-            if std::mem::take(&mut self.any) {
+            if std::mem::take(&mut self.has_data) {
                 out.push(std::mem::take(&mut self.data));
             }
             return;
         }
         let Some(data) = line.strip_prefix(b"data:") else { return };
-        if std::mem::replace(&mut self.any, true) {
+        if std::mem::replace(&mut self.has_data, true) {
             self.data.push(b'\n');
         }
         self.data.extend_from_slice(data.strip_prefix(b" ").unwrap_or(data));
@@ -61,24 +59,24 @@ mod tests {
     use super::*;
 
     fn read(parts: &[&[u8]]) -> Vec<String> {
-        let (mut events, mut out) = (Events::default(), Vec::new());
+        let (mut decoder, mut out) = (SseDecoder::default(), Vec::new());
         for part in parts {
-            events.push(part, &mut out).expect("short");
+            decoder.push(part, &mut out).expect("short");
         }
         out.into_iter().map(|data| String::from_utf8(data).expect("text")).collect()
     }
 
     #[test]
-    fn comments_and_other_fields_are_passed_over() {
+    fn comments_and_other_fields_are_ignored() {
         let stream = b": ping\r\n\r\nevent: x\ndata: {\"a\":1}\r\n\r\nid: 3\ndata:[DONE]\n\ndata: unfinished\n";
         assert_eq!(read(&[stream]), ["{\"a\":1}", "[DONE]"]);
         assert_eq!(read(&[b"data: a\ndata: b\n\n"]), ["a\nb"]);
     }
 
     #[test]
-    fn an_endless_event_is_refused() {
-        let (mut events, mut out) = (Events::default(), Vec::new());
-        assert_eq!(events.push(&vec![b'x'; EVENT_MAX + 1], &mut out), Err(TooLong));
+    fn oversized_event_is_rejected() {
+        let (mut decoder, mut out) = (SseDecoder::default(), Vec::new());
+        assert_eq!(decoder.push(&vec![b'x'; MAX_EVENT_BYTES + 1], &mut out), Err(EventTooLarge));
     }
 
     #[test]
@@ -91,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_does_not_matter_where_the_stream_is_cut(
+        fn decoding_is_independent_of_chunk_boundaries(
             texts in proptest::collection::vec("[a-z\u{e9}{}:]{0,12}", 0..6), cuts in proptest::collection::vec(1usize..9, 0..40)
         ) {
             let stream: String = texts.iter().map(|text| format!("data: {text}\r\n: c\n\n")).collect();

@@ -9,84 +9,79 @@ use starling_kv::hash::HashSeed;
 use tokio::sync::Notify;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
-use crate::protocol::Dialect;
+use crate::protocol::EngineProtocol;
 use crate::options::ServerOptions;
 use crate::checkpoint::CheckpointSource;
-use crate::protocol::types::Call;
-use crate::protocol::types::Chunk;
-use crate::protocol::types::Reader;
+use crate::protocol::types::HttpRequest;
+use crate::protocol::types::ResponseChunk;
+use crate::protocol::types::ResponseParser;
 use crate::server_metrics::ServerLoad;
-use crate::http::Server;
-use crate::tokenizer::Words;
+use crate::http::HttpClient;
+use crate::tokenizer::TextCodec;
 use starling_engine::SequenceId;
 use starling_engine::Waker;
 
-/// What a server says of itself when it comes up.
+/// Model metadata fetched when the server becomes available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Facts {
-    /// What it calls its model.
+pub(crate) struct ServerInfo {
+    /// The served model name.
     pub(crate) model: Option<String>,
-    /// Longest prompt plus answer, tokens.
-    pub(crate) context: Option<u32>,
+    /// Maximum number of prompt plus output tokens.
+    pub(crate) context_length: Option<u32>,
     /// See [`starling_protocol::model::ModelCard::checkpoint`].
     pub(crate) checkpoint: String,
 }
 
-/// What happened.
-pub(crate) enum News {
-    /// To a sequence.
-    Chunk(SequenceId, Chunk),
-    /// The server can be asked.
-    Up(Facts),
-    /// It cannot, and why.
-    Away(String),
-    /// How busy it is.
+/// An event sent from the I/O thread to the engine.
+pub(crate) enum IoEvent {
+    Chunk(SequenceId, ResponseChunk),
+    Available(ServerInfo),
+    /// Holds the reason the health check failed.
+    Unavailable(String),
     Load(ServerLoad),
-    /// What it stores, in our names.
-    Blocks(Vec<KvEvent>),
+    /// KV events, translated to Starling block hashes.
+    KvEvents(Vec<KvEvent>),
 }
 
-/// A call to begin.
-pub(crate) struct Launch {
+/// A completion request for the I/O thread to run.
+pub(crate) struct IoRequest {
     pub(crate) id: SequenceId,
-    pub(crate) call: Call,
-    pub(crate) reader: Box<dyn Reader>,
-    /// Ends it.
-    pub(crate) given_up: oneshot::Receiver<()>,
+    pub(crate) http_request: HttpRequest,
+    pub(crate) parser: Box<dyn ResponseParser>,
+    /// Resolves when the engine drops the sender.
+    pub(crate) cancelled: oneshot::Receiver<()>,
 }
 
-/// What every task knows.
-pub(crate) struct Shared {
-    pub(crate) dialect: Dialect,
-    pub(crate) server: Arc<Server>,
-    pub(crate) words: Arc<Words>,
-    /// The model's own seed and tokens a block.
-    pub(crate) naming: (HashSeed, usize),
+pub(crate) struct TaskContext {
+    pub(crate) protocol: EngineProtocol,
+    pub(crate) client: Arc<HttpClient>,
+    pub(crate) codec: Arc<TextCodec>,
+    /// The model's default hash seed and the block size.
+    pub(crate) block_hashing: (HashSeed, usize),
     pub(crate) options: ServerOptions,
     pub(crate) checkpoint: CheckpointSource,
-    /// A call failed: is the server still there?
-    pub(crate) doubt: Notify,
+    /// Requests an immediate health check after a transport error.
+    pub(crate) health_check_trigger: Notify,
 }
 
-/// Wakes the engine's thread once for any number of news.
+/// Coalesces wakeups of the engine thread.
 #[derive(Default)]
-pub(crate) struct Bell {
-    pub(crate) rung: AtomicBool,
-    pub(crate) wake: OnceLock<Waker>,
+pub(crate) struct EngineNotifier {
+    pub(crate) notified: AtomicBool,
+    pub(crate) waker: OnceLock<Waker>,
 }
 
-/// Where tasks put their news.
 #[derive(Clone)]
-pub(crate) struct Outlet {
-    pub(crate) news: mpsc::Sender<News>,
-    pub(crate) bell: Arc<Bell>,
+pub(crate) struct EventSender {
+    pub(crate) events: mpsc::Sender<IoEvent>,
+    pub(crate) notifier: Arc<EngineNotifier>,
 }
 
-impl Outlet {
-    /// Waits while too many are unread; an engine that is gone needs none.
-    pub(crate) async fn send(&self, news: News) {
-        if self.news.send(news).await.is_ok() && !self.bell.rung.swap(true, Ordering::SeqCst) {
-            self.bell.wake.get().inspect(|wake| wake());
+impl EventSender {
+    /// Sends an event and wakes the engine. Waits while the channel is full.
+    pub(crate) async fn send(&self, event: IoEvent) {
+        if self.events.send(event).await.is_ok() && !self.notifier.notified.swap(true, Ordering::SeqCst) {
+            self.notifier.waker.get().inspect(|wake| wake());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A sidecar in front of a server that speaks each dialect, and is wrong in every way that servers are.
+//! Tests the remote backend against a fake server that supports every protocol and injects faults.
 
 use std::path::PathBuf;
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use serde_json::json;
 use starling_ids::TokenId;
-use starling_kv::engine_events::Adapter;
+use starling_kv::engine_events::EventTranslator;
 use starling_kv::engine_events::decode;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
@@ -20,7 +20,7 @@ use starling_kv::offload::TierInventory;
 
 use super::*;
 use starling_engine::SequenceDelta;
-use starling_engine::SequenceFault;
+use starling_engine::SequenceError;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
 use starling_engine::SubmitError;
@@ -28,52 +28,51 @@ use starling_engine::simulated::SimulatedModel;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 
 #[path = "../../../../tests/system/support/fake_engine.rs"]
-mod foreign;
+mod fake_engine;
 
-use foreign::Foreign;
-use foreign::Wrong;
-use foreign::answer;
+use fake_engine::FakeEngine;
+use fake_engine::InjectedFault;
+use fake_engine::expected_tokens;
 
-/// Longest wait for any state.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn options(path: Option<PathBuf>) -> ModelOptions {
     ModelOptions {
         path,
-        served_name: Some("ours".parse().expect("a name")),
+        served_name: Some("ours".parse().expect("local-model")),
         kv_bytes: 1 << 20,
-        sequences_max: 4,
-        waiting_max: 8,
-        batch_tokens_max: 64,
+        max_num_seqs: 4,
+        max_waiting: 8,
+        max_num_batched_tokens: 64,
         identity: Default::default(),
     }
 }
 
-/// A model whose tokenizer is at hand.
+/// Provides a tokenizer without model files.
 pub(crate) fn simulated() -> SimulatedModel {
     SimulatedModel::load(&options(None)).expect("a model")
 }
 
-/// A greedy one of at most 8 tokens, salted with nothing.
+/// Builds an unsalted greedy request for up to 8 tokens.
 pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
     SequenceRequest {
         id: SequenceId(id),
         prompt: prompt.into(),
-        answered: 0,
+        resumed_tokens: 0,
         hash_seed: HashSeed(5),
         sampling: SamplingParams::greedy(),
-        stop: StopParams { tokens_max: 8, tokens_min: 0, token_ids: Vec::new(), ignore_eos: false },
+        stop: StopParams { max_tokens: 8, min_tokens: 0, token_ids: Vec::new(), ignore_eos: false },
         logprobs: None,
         priority: 0,
-        guide: None,
+        structured_output: None,
     }
 }
 
-/// A folder as Hugging Face has it, without weights.
-fn folder() -> tempfile::TempDir {
+/// Creates a Hugging Face model directory without weights.
+fn model_dir() -> tempfile::TempDir {
     let (folder, model) = (tempfile::tempdir().expect("a folder"), simulated());
     let write = |name: &str, text: String| std::fs::write(folder.path().join(name), text).expect("written");
     write("tokenizer.json", model.bundle().tokenizer_json.clone());
@@ -85,265 +84,264 @@ fn folder() -> tempfile::TempDir {
     folder
 }
 
-/// An engine in front of a server, and what it said.
-struct Rig {
+/// A remote engine and the outputs collected from its steps.
+struct Fixture {
     engine: Box<dyn Engine>,
     seed: HashSeed,
-    woken: Receiver<()>,
+    wake_rx: Receiver<()>,
     deltas: Vec<SequenceDelta>,
     events: Vec<KvEvent>,
-    faults: HashMap<SequenceId, SequenceFault>,
+    errors: HashMap<SequenceId, SequenceError>,
     _folder: tempfile::TempDir,
 }
 
-impl Rig {
-    fn new(dialect: Dialect, server: &Foreign, events: bool, replay: bool) -> Self {
-        let folder = folder();
-        let at = |address: std::net::SocketAddr| format!("tcp://{address}").parse().expect("an endpoint");
+impl Fixture {
+    fn new(protocol: EngineProtocol, server: &FakeEngine, events: bool, replay: bool) -> Self {
+        let folder = model_dir();
+        let endpoint = |address: std::net::SocketAddr| format!("tcp://{address}").parse().expect("an endpoint");
         let server = ServerOptions {
-            dialect,
+            protocol,
             url: server.url().parse().expect("an address"),
-            events: events.then(|| at(server.events)),
-            replay: replay.then(|| at(server.replay)),
+            events: events.then(|| endpoint(server.events)),
+            replay: replay.then(|| endpoint(server.replay)),
             key_file: None,
             stall: starling_engine::stall::StallConfig::default(),
         };
         let options = options(Some(folder.path().to_owned()));
-        let model = SidecarModel::load(&options, &server, &mut |_| {}).expect("a model");
-        let mut engine = model.engine();
-        let (ring, woken) = sync_channel(1);
-        // A full channel wakes as well.
-        engine.wake_by(Arc::new(move || ring.try_send(()).unwrap_or_default()));
+        let model = RemoteModel::load(&options, &server, &mut |_| {}).expect("a model");
+        let mut engine = model.create_engine();
+        let (wake_tx, wake_rx) = sync_channel(1);
+        // A full channel means that a wakeup is already pending.
+        engine.set_waker(Arc::new(move || wake_tx.try_send(()).unwrap_or_default()));
         let seed = model.card().hash_seed;
-        let (deltas, events, faults) = (Vec::new(), Vec::new(), HashMap::new());
-        Self { engine, seed, woken, deltas, events, faults, _folder: folder }
+        let (deltas, events, errors) = (Vec::new(), Vec::new(), HashMap::new());
+        Self { engine, seed, wake_rx, deltas, events, errors, _folder: folder }
     }
 
-    /// One that is up.
-    fn up(dialect: Dialect, server: &Foreign) -> Self {
-        let mut rig = Self::new(dialect, server, false, false);
-        rig.until("it is up", |rig| rig.engine.available().is_ok());
-        rig
+    fn connect(protocol: EngineProtocol, server: &FakeEngine) -> Self {
+        let mut fixture = Self::new(protocol, server, false, false);
+        fixture.step_until("engine is available", |fixture| fixture.engine.check_available().is_ok());
+        fixture
     }
 
     fn step(&mut self) {
         let output = self.engine.step().expect("steps");
         for delta in &output.deltas {
-            if let Some(fault) = self.engine.fault(delta.id) {
-                self.faults.insert(delta.id, fault);
+            if let Some(error) = self.engine.take_error(delta.id) {
+                self.errors.insert(delta.id, error);
             }
         }
         self.deltas.extend(output.deltas);
         self.events.extend(output.events);
     }
 
-    /// Steps whenever it is woken, until something holds.
-    fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let begun = Instant::now();
+    /// Steps the engine until `condition` holds.
+    fn step_until(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
+        let start = Instant::now();
         loop {
             self.step();
-            if holds(self) {
+            if condition(self) {
                 return;
             }
-            assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}; {:?}", self.deltas);
-            // What the server does is no news of the engine.
-            self.woken.recv_timeout(Duration::from_millis(50)).unwrap_or_default();
+            assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting until {description}; {:?}", self.deltas);
+            // Poll too, because server-side changes do not wake the engine.
+            self.wake_rx.recv_timeout(Duration::from_millis(50)).unwrap_or_default();
         }
     }
 
     fn submit(&mut self, request: SequenceRequest) {
         let request = SequenceRequest { hash_seed: self.seed, ..request };
-        self.engine.submit(request).expect("is taken");
+        self.engine.submit(request).expect("request is accepted");
     }
 
-    fn ended(&self, id: u64) -> Option<FinishReason> {
+    fn finish_reason(&self, id: u64) -> Option<FinishReason> {
         self.deltas.iter().filter(|delta| delta.id == SequenceId(id)).find_map(|delta| delta.finish)
     }
 
     fn tokens(&self, id: u64) -> Vec<u64> {
-        let own = self.deltas.iter().filter(|delta| delta.id == SequenceId(id));
-        own.flat_map(|delta| &delta.tokens).map(|token| u64::from(token.id)).collect()
+        let deltas = self.deltas.iter().filter(|delta| delta.id == SequenceId(id));
+        deltas.flat_map(|delta| &delta.tokens).map(|token| u64::from(token.id)).collect()
     }
 
-    /// Submits, and steps to the end of it.
-    fn finish(&mut self, request: SequenceRequest) -> FinishReason {
+    /// Submits a request and steps until it finishes.
+    fn run_request(&mut self, request: SequenceRequest) -> FinishReason {
         let id = request.id.0;
         self.submit(request);
-        self.until("it has ended", |rig| rig.ended(id).is_some());
-        self.ended(id).expect("has ended")
+        self.step_until("request finishes", |fixture| fixture.finish_reason(id).is_some());
+        self.finish_reason(id).expect("request finished")
     }
 
-    fn cached(&self, id: u64) -> Option<u32> {
+    fn cached_tokens(&self, id: u64) -> Option<u32> {
         self.deltas.iter().filter(|delta| delta.id == SequenceId(id)).find_map(|delta| delta.cached_tokens)
     }
 }
 
 fn prompt(len: u64) -> Vec<TokenId> {
-    (0..len).map(|at| ((at * 31 + len) % foreign::SPAN) as TokenId).collect()
+    (0..len).map(|index| ((index * 31 + len) % fake_engine::VOCAB_SIZE) as TokenId).collect()
 }
 
-fn wide(prompt: &[TokenId]) -> Vec<u64> {
+fn to_u64(prompt: &[TokenId]) -> Vec<u64> {
     prompt.iter().copied().map(u64::from).collect()
 }
 
 #[test]
-fn every_dialect_with_tokens_says_what_the_server_says() {
-    for dialect in [Dialect::Vllm, Dialect::Sglang, Dialect::LlamaCpp] {
-        let server = Foreign::start();
-        let mut rig = Rig::up(dialect, &server);
+fn token_protocols_relay_server_output() {
+    for protocol in [EngineProtocol::Vllm, EngineProtocol::Sglang, EngineProtocol::LlamaCpp] {
+        let server = FakeEngine::start();
+        let mut fixture = Fixture::connect(protocol, &server);
         let prompt = prompt(40);
         for id in 1..=2 {
-            assert_eq!(rig.finish(request(id, &prompt)), FinishReason::Length, "{dialect}");
-            assert_eq!(rig.tokens(id), answer(&wide(&prompt), 8), "{dialect}");
+            assert_eq!(fixture.run_request(request(id, &prompt)), FinishReason::Length, "{protocol}");
+            assert_eq!(fixture.tokens(id), expected_tokens(&to_u64(&prompt), 8), "{protocol}");
         }
-        assert_eq!((rig.cached(1), rig.cached(2)), (Some(0), Some(32)), "{dialect}");
-        server.set(Wrong::Stop(3, 257));
-        assert_eq!(rig.finish(request(3, &prompt)), FinishReason::Stop, "{dialect}");
-        assert_eq!((rig.tokens(3).len(), rig.tokens(3)[3]), (4, 257), "{dialect}");
-        let load = rig.engine.load();
-        assert_eq!((load.running, load.waiting, load.prefill_tokens), (0, 0, 0), "{dialect}");
-        assert_eq!((load.tokens_generated, load.tokens_cached), (20, 64), "{dialect}");
-        rig.until("every answer is closed", |_| server.open() == 0);
+        assert_eq!((fixture.cached_tokens(1), fixture.cached_tokens(2)), (Some(0), Some(32)), "{protocol}");
+        server.set_fault(InjectedFault::Stop(3, 257));
+        assert_eq!(fixture.run_request(request(3, &prompt)), FinishReason::Stop, "{protocol}");
+        assert_eq!((fixture.tokens(3).len(), fixture.tokens(3)[3]), (4, 257), "{protocol}");
+        let load = fixture.engine.load();
+        assert_eq!((load.running, load.waiting, load.prefill_tokens), (0, 0, 0), "{protocol}");
+        assert_eq!((load.tokens_generated, load.tokens_cached), (20, 64), "{protocol}");
+        fixture.step_until("all responses are closed", |_| server.active_requests() == 0);
     }
 }
 
 #[test]
-fn sglang_may_give_only_what_is_new() {
-    let server = Foreign::start();
-    server.shared.repeats.store(0, std::sync::atomic::Ordering::SeqCst);
-    let mut rig = Rig::up(Dialect::Sglang, &server);
-    assert_eq!(rig.finish(request(1, &prompt(20))), FinishReason::Length);
-    assert_eq!(rig.tokens(1), answer(&wide(&prompt(20)), 8));
+fn sglang_incremental_streaming_is_supported() {
+    let server = FakeEngine::start();
+    server.shared.cumulative_output.store(0, std::sync::atomic::Ordering::SeqCst);
+    let mut fixture = Fixture::connect(EngineProtocol::Sglang, &server);
+    assert_eq!(fixture.run_request(request(1, &prompt(20))), FinishReason::Length);
+    assert_eq!(fixture.tokens(1), expected_tokens(&to_u64(&prompt(20)), 8));
 }
 
 #[test]
-fn a_server_of_text_says_words_and_an_end_token_is_added() {
-    let server = Foreign::start();
-    server.set(Wrong::Stop(3, 257));
-    let mut rig = Rig::up(Dialect::OpenAi, &server);
-    let mut wish = request(1, &prompt(20));
-    wish.stop.tokens_max = 40;
-    assert_eq!(rig.finish(wish), FinishReason::Stop);
-    let text = simulated();
-    let words = Words::new(text.bundle(), &[257], 258).expect("a tokenizer");
-    let mut wanted: Vec<u64> = wide(&words.tokens(" word").expect("tokens")).repeat(4);
-    wanted.push(257);
-    assert_eq!(rig.tokens(1), wanted);
-    // A budget counts our tokens, of which a word has several.
-    assert_eq!(rig.finish(request(2, &prompt(20))), FinishReason::Length);
-    assert_eq!(rig.tokens(2), wanted[..8]);
+fn text_output_is_retokenized_and_eos_is_appended() {
+    let server = FakeEngine::start();
+    server.set_fault(InjectedFault::Stop(3, 257));
+    let mut fixture = Fixture::connect(EngineProtocol::OpenAi, &server);
+    let mut sequence = request(1, &prompt(20));
+    sequence.stop.max_tokens = 40;
+    assert_eq!(fixture.run_request(sequence), FinishReason::Stop);
+    let model = simulated();
+    let codec = TextCodec::new(model.bundle(), &[257], 258).expect("a tokenizer");
+    let mut expected: Vec<u64> = to_u64(&codec.encode(" word").expect("tokens")).repeat(4);
+    expected.push(257);
+    assert_eq!(fixture.tokens(1), expected);
+    // The limit counts local tokens, and each text chunk encodes to several.
+    assert_eq!(fixture.run_request(request(2, &prompt(20))), FinishReason::Length);
+    assert_eq!(fixture.tokens(2), expected[..8]);
     assert_eq!(server.calls()[0].1["model"], "theirs");
 }
 
 #[test]
-fn a_continued_answer_is_sent_as_a_longer_prompt() {
-    let server = Foreign::start();
-    let mut rig = Rig::up(Dialect::Vllm, &server);
-    let whole = answer(&wide(&prompt(20)), 8);
-    let mut so_far = prompt(20);
-    so_far.extend(whole[..5].iter().map(|token| *token as TokenId));
-    let stop = StopParams { tokens_max: 3, tokens_min: 6, token_ids: Vec::new(), ignore_eos: false };
-    rig.finish(SequenceRequest { answered: 5, stop, ..request(1, &so_far) });
-    assert_eq!(rig.tokens(1), whole[5..]);
+fn resumed_request_is_sent_as_longer_prompt() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let full_output = expected_tokens(&to_u64(&prompt(20)), 8);
+    let mut resumed_prompt = prompt(20);
+    resumed_prompt.extend(full_output[..5].iter().map(|token| *token as TokenId));
+    let stop = StopParams { max_tokens: 3, min_tokens: 6, token_ids: Vec::new(), ignore_eos: false };
+    fixture.run_request(SequenceRequest { resumed_tokens: 5, stop, ..request(1, &resumed_prompt) });
+    assert_eq!(fixture.tokens(1), full_output[5..]);
     assert_eq!(server.calls()[0].1["min_tokens"], 1);
-    assert_eq!(rig.engine.load().tokens_recomputed, 25);
+    assert_eq!(fixture.engine.load().tokens_recomputed, 25);
 }
 
 #[test]
-fn stop_tokens_and_budgets_are_kept_where_the_server_goes_on() {
-    let server = Foreign::start();
-    let mut rig = Rig::up(Dialect::LlamaCpp, &server);
-    let whole = answer(&wide(&prompt(20)), 8);
-    let mut wish = request(1, &prompt(20));
-    wish.stop.token_ids = vec![whole[2] as TokenId];
-    assert_eq!(rig.finish(wish), FinishReason::Stop);
-    assert_eq!(rig.tokens(1), whole[..3]);
-    rig.until("the call is dropped", |_| server.open() == 0);
+fn stop_tokens_are_enforced_locally() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
+    let full_output = expected_tokens(&to_u64(&prompt(20)), 8);
+    let mut sequence = request(1, &prompt(20));
+    sequence.stop.token_ids = vec![full_output[2] as TokenId];
+    assert_eq!(fixture.run_request(sequence), FinishReason::Stop);
+    assert_eq!(fixture.tokens(1), full_output[..3]);
+    fixture.step_until("HTTP request is canceled", |_| server.active_requests() == 0);
 }
 
 #[test]
-fn log_probabilities_come_with_their_tokens() {
-    let server = Foreign::start();
-    let mut rig = Rig::up(Dialect::Vllm, &server);
-    rig.finish(SequenceRequest { logprobs: Some(2), ..request(1, &prompt(5)) });
-    let token = rig.deltas.iter().find_map(|delta| delta.tokens.first()).expect("a token");
+fn logprobs_are_attached_to_tokens() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    fixture.run_request(SequenceRequest { logprobs: Some(2), ..request(1, &prompt(5)) });
+    let token = fixture.deltas.iter().find_map(|delta| delta.tokens.first()).expect("a token");
     assert_eq!((token.logprob, token.top[0].id), (Some(-0.5), token.id));
     assert_eq!((token.top.len(), token.top[1].id), (2, 1));
 }
 
 #[test]
-fn every_fault_of_a_server_is_a_typed_end() {
-    let server = Foreign::start();
-    let mut rig = Rig::up(Dialect::Vllm, &server);
-    let faults = [
-        (Wrong::Status(400), "as you wished", 0),
-        (Wrong::Status(503), "as you wished", 1),
-        (Wrong::Status(429), "429", 1),
-        (Wrong::Status(500), "status 500", 2),
-        (Wrong::Cut(0), "vllm at http", 2),
-        (Wrong::Cut(3), "broke", 2),
-        (Wrong::Malformed(2), "not JSON", 2),
-        (Wrong::Token(900), "--model", 2),
+fn server_failures_map_to_typed_errors() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let cases = [
+        (InjectedFault::Status(400), "as you wished", 0),
+        (InjectedFault::Status(503), "as you wished", 1),
+        (InjectedFault::Status(429), "429", 1),
+        (InjectedFault::Status(500), "status 500", 2),
+        (InjectedFault::Disconnect(0), "vllm at http", 2),
+        (InjectedFault::Disconnect(3), "broke", 2),
+        (InjectedFault::Malformed(2), "not JSON", 2),
+        (InjectedFault::Token(900), "--model", 2),
     ];
-    for (id, (wrong, text, kind)) in faults.into_iter().enumerate() {
-        server.set(wrong.clone());
-        assert_eq!(rig.finish(request(id as u64, &prompt(20))), FinishReason::Error, "{wrong:?}");
-        let fault = &rig.faults[&SequenceId(id as u64)];
-        let found = match fault {
-            SequenceFault::Refused(_) => 0,
-            SequenceFault::Busy(_) => 1,
-            SequenceFault::Gone(_) => 2,
+    for (id, (fault_mode, text, kind)) in cases.into_iter().enumerate() {
+        server.set_fault(fault_mode.clone());
+        assert_eq!(fixture.run_request(request(id as u64, &prompt(20))), FinishReason::Error, "{fault_mode:?}");
+        let error = &fixture.errors[&SequenceId(id as u64)];
+        let found = match error {
+            SequenceError::Rejected(_) => 0,
+            SequenceError::Busy(_) => 1,
+            SequenceError::Unavailable(_) => 2,
         };
-        assert!(fault.to_string().contains(text) && found == kind, "{wrong:?}: {fault:?}");
-        rig.until("it is up", |rig| rig.engine.available().is_ok());
+        assert!(error.to_string().contains(text) && found == kind, "{fault_mode:?}: {error:?}");
+        fixture.step_until("engine is available", |fixture| fixture.engine.check_available().is_ok());
     }
-    // What the server had sent and the break did not take along.
-    assert!((1..=3).contains(&rig.tokens(5).len()));
-    server.set(Wrong::Nothing);
-    assert_eq!(rig.finish(request(99, &prompt(20))), FinishReason::Length);
+    // Tokens received before the disconnect are still delivered.
+    assert!((1..=3).contains(&fixture.tokens(5).len()));
+    server.set_fault(InjectedFault::None);
+    assert_eq!(fixture.run_request(request(99, &prompt(20))), FinishReason::Length);
 }
 
 #[test]
-fn a_cancelled_sequence_ends_its_call() {
-    let server = Foreign::start();
-    server.set(Wrong::Hang(2));
-    let mut rig = Rig::up(Dialect::Vllm, &server);
-    rig.submit(request(1, &prompt(20)));
-    rig.until("it speaks", |rig| rig.tokens(1).len() == 2);
-    assert_eq!((server.open(), rig.engine.load().running), (1, 1));
-    assert!(rig.engine.cancel(SequenceId(1)) && !rig.engine.cancel(SequenceId(1)));
-    rig.until("the server is told", |_| server.open() == 0);
-    assert_eq!((rig.ended(1), rig.engine.load().running), (None, 0));
+fn cancellation_closes_http_request() {
+    let server = FakeEngine::start();
+    server.set_fault(InjectedFault::Hang(2));
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    fixture.submit(request(1, &prompt(20)));
+    fixture.step_until("two tokens arrive", |fixture| fixture.tokens(1).len() == 2);
+    assert_eq!((server.active_requests(), fixture.engine.load().running), (1, 1));
+    assert!(fixture.engine.cancel(SequenceId(1)) && !fixture.engine.cancel(SequenceId(1)));
+    fixture.step_until("connection is closed", |_| server.active_requests() == 0);
+    assert_eq!((fixture.finish_reason(1), fixture.engine.load().running), (None, 0));
 }
 
 #[test]
-fn what_is_too_much_waits_here_by_priority() {
-    let server = Foreign::start();
-    server.set(Wrong::Hang(0));
-    let mut rig = Rig::up(Dialect::Vllm, &server);
+fn excess_requests_queue_locally_by_priority() {
+    let server = FakeEngine::start();
+    server.set_fault(InjectedFault::Hang(0));
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
     for id in 0..12 {
         let priority = if id == 11 { -1 } else { 0 };
-        rig.submit(SequenceRequest { priority, ..request(id, &prompt(id + 1)) });
-        rig.step();
+        fixture.submit(SequenceRequest { priority, ..request(id, &prompt(id + 1)) });
+        fixture.step();
     }
-    let refused = rig.engine.submit(SequenceRequest { hash_seed: rig.seed, ..request(50, &prompt(3)) });
-    assert_eq!(refused, Err(SubmitError::Full { waiting: 8, limit: 8 }));
-    let load = rig.engine.load();
+    let rejected = fixture.engine.submit(SequenceRequest { hash_seed: fixture.seed, ..request(50, &prompt(3)) });
+    assert_eq!(rejected, Err(SubmitError::QueueFull { waiting: 8, limit: 8 }));
+    let load = fixture.engine.load();
     assert_eq!((load.running, load.waiting, load.prefill_tokens), (4, 8, 78));
-    rig.until("four are sent", |_| server.calls().len() == 4);
-    assert!(rig.engine.cancel(SequenceId(0)) && rig.engine.cancel(SequenceId(9)));
-    rig.until("the most urgent one is next", |_| server.calls().len() == 5);
+    fixture.step_until("four requests are sent", |_| server.calls().len() == 4);
+    assert!(fixture.engine.cancel(SequenceId(0)) && fixture.engine.cancel(SequenceId(9)));
+    fixture.step_until("highest-priority request is sent", |_| server.calls().len() == 5);
     assert_eq!(server.calls()[4].1["prompt"].as_array().map(Vec::len), Some(12));
 }
 
 #[test]
 fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
-    let server = Foreign::start();
-    let mut rig = Rig::up(Dialect::LlamaCpp, &server);
-    for (id, hash_seed) in [(1, rig.seed), (2, HashSeed(6)), (3, rig.seed)] {
-        rig.engine.submit(SequenceRequest { hash_seed, ..request(id, &prompt(3)) }).expect("accepted");
-        rig.until("the sequence finishes", |rig| {
-            rig.deltas.iter().any(|delta| delta.id == SequenceId(id) && delta.finish.is_some())
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
+    for (id, hash_seed) in [(1, fixture.seed), (2, HashSeed(6)), (3, fixture.seed)] {
+        fixture.engine.submit(SequenceRequest { hash_seed, ..request(id, &prompt(3)) }).expect("accepted");
+        fixture.step_until("the sequence finishes", |fixture| {
+            fixture.deltas.iter().any(|delta| delta.id == SequenceId(id) && delta.finish.is_some())
         });
     }
     let flags: Vec<bool> = server.calls().iter().filter_map(|(_, body)| body["cache_prompt"].as_bool()).collect();
@@ -351,134 +349,133 @@ fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
 }
 
 #[test]
-fn what_a_server_cannot_be_given_is_refused() {
-    let server = Foreign::start();
-    let mut rig = Rig::up(Dialect::LlamaCpp, &server);
-    let seed = rig.seed;
-    let of = |request: SequenceRequest| SequenceRequest { hash_seed: seed, ..request };
-    assert_eq!(rig.engine.submit(of(request(1, &[]))), Err(SubmitError::Empty));
-    assert_eq!(rig.engine.submit(of(request(1, &[258]))), Err(SubmitError::UnknownToken { id: 258, vocab: 258 }));
-    let long = rig.engine.submit(of(request(1, &prompt(8_192))));
+fn invalid_requests_are_rejected() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
+    let seed = fixture.seed;
+    let with_seed = |request: SequenceRequest| SequenceRequest { hash_seed: seed, ..request };
+    assert_eq!(fixture.engine.submit(with_seed(request(1, &[]))), Err(SubmitError::EmptyPrompt));
+    assert_eq!(fixture.engine.submit(with_seed(request(1, &[258]))), Err(SubmitError::UnknownToken { id: 258, vocab: 258 }));
+    let long = fixture.engine.submit(with_seed(request(1, &prompt(8_192))));
     assert_eq!(long, Err(SubmitError::TooLong { prompt: 8_192, context: 8_192 }));
-    let mut rig = Rig::up(Dialect::Vllm, &server);
-    let long = rig.engine.submit(SequenceRequest { hash_seed: rig.seed, ..request(1, &prompt(4_096)) });
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let long = fixture.engine.submit(SequenceRequest { hash_seed: fixture.seed, ..request(1, &prompt(4_096)) });
     assert_eq!(long, Err(SubmitError::TooLong { prompt: 4_096, context: 4_096 }), "the server's own limit");
-    rig.until("it says how large it is", |rig| rig.engine.load().blocks_total == 512);
-    assert_eq!((rig.engine.load().blocks_pinned, rig.engine.capabilities().limits.kv_blocks), (256, 512));
+    fixture.step_until("KV capacity is reported", |fixture| fixture.engine.load().blocks_total == 512);
+    assert_eq!((fixture.engine.load().blocks_pinned, fixture.engine.capabilities().limits.kv_blocks), (256, 512));
 }
 
 #[test]
-fn a_server_that_goes_takes_its_sequences_along_and_comes_back() {
-    let server = Foreign::start();
-    server.set(Wrong::Hang(2));
-    let mut rig = Rig::up(Dialect::Vllm, &server);
-    rig.submit(request(1, &prompt(20)));
-    rig.until("it speaks", |rig| rig.tokens(1).len() == 2);
+fn outage_fails_requests_and_engine_recovers() {
+    let server = FakeEngine::start();
+    server.set_fault(InjectedFault::Hang(2));
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    fixture.submit(request(1, &prompt(20)));
+    fixture.step_until("two tokens arrive", |fixture| fixture.tokens(1).len() == 2);
     let ports = server.ports();
     drop(server);
-    rig.until("its answer has failed", |rig| rig.ended(1) == Some(FinishReason::Error));
-    assert!(matches!(rig.faults[&SequenceId(1)], SequenceFault::Gone(_)));
-    rig.until("it is away", |rig| rig.engine.available().is_err());
-    let away = rig.engine.submit(SequenceRequest { hash_seed: rig.seed, ..request(2, &prompt(3)) });
-    assert!(matches!(away, Err(SubmitError::Away(_))), "{away:?}");
-    let server = Foreign::at(ports);
-    rig.until("it is back", |rig| rig.engine.available().is_ok());
-    assert_eq!(rig.finish(request(3, &prompt(20))), FinishReason::Length);
-    server.set(Wrong::Ill);
-    rig.until("one that is not well is away, too", |rig| rig.engine.available().is_err());
+    fixture.step_until("request fails", |fixture| fixture.finish_reason(1) == Some(FinishReason::Error));
+    assert!(matches!(fixture.errors[&SequenceId(1)], SequenceError::Unavailable(_)));
+    fixture.step_until("engine is unavailable", |fixture| fixture.engine.check_available().is_err());
+    let result = fixture.engine.submit(SequenceRequest { hash_seed: fixture.seed, ..request(2, &prompt(3)) });
+    assert!(matches!(result, Err(SubmitError::Unavailable(_))), "{result:?}");
+    let server = FakeEngine::start_on_ports(ports);
+    fixture.step_until("engine recovers", |fixture| fixture.engine.check_available().is_ok());
+    assert_eq!(fixture.run_request(request(3, &prompt(20))), FinishReason::Length);
+    server.set_fault(InjectedFault::Unhealthy);
+    fixture.step_until("failed health checks mark the engine unavailable", |fixture| fixture.engine.check_available().is_err());
 }
 
-/// Our names of a prompt's blocks.
-fn names(rig: &Rig, prompt: &[TokenId]) -> Vec<starling_ids::BlockHash> {
-    block_hashes(rig.seed, prompt, 16)
+fn prompt_hashes(fixture: &Fixture, prompt: &[TokenId]) -> Vec<starling_ids::BlockHash> {
+    block_hashes(fixture.seed, prompt, 16)
 }
 
-fn holds(rig: &Rig, prompt: &[TokenId]) -> bool {
-    let listed: Vec<_> = rig.engine.inventory().into_iter().map(|(_, hash)| hash).collect();
-    names(rig, prompt).iter().all(|name| listed.contains(name))
+fn is_cached(fixture: &Fixture, prompt: &[TokenId]) -> bool {
+    let inventory: Vec<_> = fixture.engine.inventory().into_iter().map(|(_, hash)| hash).collect();
+    prompt_hashes(fixture, prompt).iter().all(|hash| inventory.contains(hash))
 }
 
 #[test]
-fn its_kv_events_tell_which_blocks_it_has() {
-    let server = Foreign::start();
-    let mut rig = Rig::new(Dialect::Vllm, &server, true, true);
+fn kv_events_update_inventory() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, true);
     let (first, second) = (prompt(40), prompt(70));
-    rig.until("it is up", |rig| rig.engine.available().is_ok());
-    // Before anybody listens, perhaps: the replay has it.
-    rig.finish(request(1, &first));
-    rig.until("the first prompt is known", |rig| holds(rig, &first));
-    server.shared.lose.store(2, std::sync::atomic::Ordering::SeqCst);
-    rig.until("somebody listens", |_| server.listeners() == 1);
-    rig.finish(request(2, &second));
-    rig.until("what was lost on the way was sent again", |rig| holds(rig, &second) && holds(rig, &first));
-    assert!(!rig.events.contains(&KvEvent::Cleared));
-    assert_eq!(rig.engine.load().blocks_cached, 6);
-    assert_eq!(rig.engine.tier_inventory(), Vec::<TierInventory>::new());
-    server.clear();
-    rig.until("all is forgotten", |rig| rig.engine.inventory().is_empty());
-    assert!(rig.events.contains(&KvEvent::Cleared));
+    fixture.step_until("engine is available", |fixture| fixture.engine.check_available().is_ok());
+    // The subscriber may not be connected yet, in which case replay delivers these events.
+    fixture.run_request(request(1, &first));
+    fixture.step_until("first prompt is cached", |fixture| is_cached(fixture, &first));
+    server.shared.messages_to_drop.store(2, std::sync::atomic::Ordering::SeqCst);
+    fixture.step_until("subscriber is connected", |_| server.subscriber_count() == 1);
+    fixture.run_request(request(2, &second));
+    fixture.step_until("dropped events are replayed", |fixture| is_cached(fixture, &second) && is_cached(fixture, &first));
+    assert!(!fixture.events.contains(&KvEvent::Cleared));
+    assert_eq!(fixture.engine.load().blocks_cached, 6);
+    assert_eq!(fixture.engine.tier_inventory(), Vec::<TierInventory>::new());
+    server.clear_cache();
+    fixture.step_until("inventory is cleared", |fixture| fixture.engine.inventory().is_empty());
+    assert!(fixture.events.contains(&KvEvent::Cleared));
 }
 
 #[test]
-fn without_a_replay_a_gap_forgets_and_a_lost_connection_does() {
-    let server = Foreign::start();
-    let mut rig = Rig::new(Dialect::Vllm, &server, true, false);
-    rig.until("somebody listens", |rig| server.listeners() == 1 && rig.engine.available().is_ok());
-    rig.finish(request(1, &prompt(40)));
-    rig.until("it is known", |rig| holds(rig, &prompt(40)));
-    server.shared.lose.store(1, std::sync::atomic::Ordering::SeqCst);
-    rig.finish(request(2, &prompt(20)));
-    rig.finish(request(3, &prompt(50)));
-    rig.until("only what came after the gap is known", |rig| holds(rig, &prompt(50)) && !holds(rig, &prompt(40)));
+fn gap_without_replay_or_disconnect_clears_inventory() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
+    fixture.step_until("subscriber is connected", |fixture| server.subscriber_count() == 1 && fixture.engine.check_available().is_ok());
+    fixture.run_request(request(1, &prompt(40)));
+    fixture.step_until("prompt is cached", |fixture| is_cached(fixture, &prompt(40)));
+    server.shared.messages_to_drop.store(1, std::sync::atomic::Ordering::SeqCst);
+    fixture.run_request(request(2, &prompt(20)));
+    fixture.run_request(request(3, &prompt(50)));
+    fixture.step_until("only blocks stored after the gap remain", |fixture| is_cached(fixture, &prompt(50)) && !is_cached(fixture, &prompt(40)));
     drop(server);
-    rig.until("nothing is known of one that is gone", |rig| rig.engine.inventory().is_empty());
+    fixture.step_until("inventory is cleared", |fixture| fixture.engine.inventory().is_empty());
 }
 
 #[test]
-fn what_cannot_be_read_counts_as_lost() {
-    let server = Foreign::start();
-    let mut rig = Rig::new(Dialect::Vllm, &server, true, false);
-    rig.until("somebody listens", |rig| server.listeners() == 1 && rig.engine.available().is_ok());
-    server.shared.tell_bytes(b"nonsense".to_vec());
-    rig.finish(request(1, &prompt(40)));
-    rig.until("what comes after it is known", |rig| holds(rig, &prompt(40)));
+fn malformed_kv_events_are_skipped() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
+    fixture.step_until("subscriber is connected", |fixture| server.subscriber_count() == 1 && fixture.engine.check_available().is_ok());
+    server.shared.publish_bytes(b"nonsense".to_vec());
+    fixture.run_request(request(1, &prompt(40)));
+    fixture.step_until("later events are applied", |fixture| is_cached(fixture, &prompt(40)));
 }
 
 #[test]
-fn a_recorded_stream_of_vllm_is_named_as_routers_name_it() {
-    let server = Foreign::start();
-    let mut rig = Rig::new(Dialect::Vllm, &server, true, false);
-    rig.until("somebody listens", |rig| server.listeners() == 1 && rig.engine.available().is_ok());
-    let (mut adapter, mut told) = (Adapter::new(rig.seed, 16, 1_000), Vec::new());
-    for payload in recorded() {
+fn recorded_vllm_events_map_to_router_hashes() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
+    fixture.step_until("subscriber is connected", |fixture| server.subscriber_count() == 1 && fixture.engine.check_available().is_ok());
+    let (mut adapter, mut events) = (EventTranslator::new(fixture.seed, 16, 1_000), Vec::new());
+    for payload in recorded_payloads() {
         for event in decode(&payload).expect("an event").events {
-            adapter.apply(&event, &mut told).expect("fits");
+            adapter.apply(&event, &mut events).expect("fits");
         }
-        server.shared.tell_bytes(payload);
+        server.shared.publish_bytes(payload);
     }
-    let wanted: BTreeSet<_> = adapter.blocks(Tier::Device).collect();
-    assert!(wanted.len() >= 20);
-    rig.until("its blocks are known", |rig| {
-        rig.engine.inventory().into_iter().map(|(_, hash)| hash).collect::<BTreeSet<_>>() == wanted
+    let expected: BTreeSet<_> = adapter.blocks(Tier::Device).collect();
+    assert!(expected.len() >= 20);
+    fixture.step_until("inventory matches the recording", |fixture| {
+        fixture.engine.inventory().into_iter().map(|(_, hash)| hash).collect::<BTreeSet<_>>() == expected
     });
 }
 
-/// The payloads of the recording beside the adapter: for each message how many frames, for each frame its length and bytes.
-fn recorded() -> Vec<Vec<u8>> {
+/// Reads recorded vLLM events. Each message is a frame count followed by length-prefixed frames.
+fn recorded_payloads() -> Vec<Vec<u8>> {
     fn take<'a>(rest: &mut &'a [u8], len: usize) -> &'a [u8] {
         let (taken, left) = rest.split_at(len);
         *rest = left;
         taken
     }
-    fn number(rest: &mut &[u8]) -> usize {
+    fn read_length(rest: &mut &[u8]) -> usize {
         u32::from_le_bytes(take(rest, 4).try_into().expect("four bytes")) as usize
     }
     let mut rest = &include_bytes!("../../../../kv/src/engine_events/vllm_kv_events.bin")[..];
     let mut payloads = Vec::new();
     while !rest.is_empty() {
         let mut payload = Vec::new();
-        for _ in 0..number(&mut rest) {
-            let len = number(&mut rest);
+        for _ in 0..read_length(&mut rest) {
+            let len = read_length(&mut rest);
             payload = take(&mut rest, len).to_vec();
         }
         payloads.push(payload);
@@ -486,14 +483,14 @@ fn recorded() -> Vec<Vec<u8>> {
     payloads
 }
 
-/// TXT-15: a server would begin the form anew, in the middle of the answer.
+/// The server would restart the grammar in the middle of the output.
 #[test]
-fn txt_15_a_server_is_given_a_guide_but_no_answer_that_has_begun_with_one() {
-    let server = Foreign::start();
-    let mut rig = Rig::up(Dialect::Vllm, &server);
-    let guided = |id| SequenceRequest { guide: Some(Guide::Regex("[a-z]+".to_owned())), ..request(id, &prompt(9)) };
-    let begun = SequenceRequest { hash_seed: rig.seed, answered: 3, ..guided(1) };
-    assert!(matches!(rig.engine.submit(begun), Err(SubmitError::Guide(_))));
-    rig.finish(guided(2));
+fn structured_output_is_forwarded_but_cannot_be_resumed() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let constrained = |id| SequenceRequest { structured_output: Some(StructuredOutput::Regex("[a-z]+".to_owned())), ..request(id, &prompt(9)) };
+    let resumed = SequenceRequest { hash_seed: fixture.seed, resumed_tokens: 3, ..constrained(1) };
+    assert!(matches!(fixture.engine.submit(resumed), Err(SubmitError::StructuredOutput(_))));
+    fixture.run_request(constrained(2));
     assert_eq!(server.calls()[0].1["structured_outputs"]["regex"], "[a-z]+");
 }

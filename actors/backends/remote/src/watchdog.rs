@@ -5,9 +5,9 @@
 use std::time::Duration;
 use std::time::Instant;
 
-use crate::protocol::types::Chunk;
-use crate::protocol::types::End;
-use crate::sequence::Flight;
+use crate::protocol::types::ResponseChunk;
+use crate::protocol::types::StreamEnd;
+use crate::sequence::RemoteSequence;
 use starling_engine::SequenceId;
 use starling_engine::stall::CHECK_INTERVAL;
 use starling_engine::stall::StallConfig;
@@ -41,7 +41,8 @@ pub(crate) struct ServerWatchdog {
     timer: StallTimer,
     last_check: Option<Instant>,
     stalled: bool,
-    /// What remains of the last prefill allowance. A server may keep computing a prompt after its cancellation.
+    /// What remains of the last prefill allowance. A server may keep computing a prompt after its
+    /// cancellation.
     residual_allowance: Duration,
     /// Doubles with every probe, so that a server which is slow to start can finish one.
     probe_timeout: Duration,
@@ -65,7 +66,8 @@ impl ServerWatchdog {
         self.stalled.then(|| format!("the server made no progress within --engine-stall-timeout-secs ({timeout:?})"))
     }
 
-    /// Records indirect evidence of progress: a KV event or a change in the server's token counters.
+    /// Records indirect evidence of progress: a KV event or a change in the server's token
+    /// counters.
     pub(crate) fn record_activity(&mut self) {
         if !self.stalled {
             self.timer.reset();
@@ -73,9 +75,9 @@ impl ServerWatchdog {
     }
 
     /// Records a response chunk. Returns true if the chunk ends a stall.
-    pub(crate) fn record_chunk(&mut self, id: SequenceId, chunk: &Chunk) -> bool {
+    pub(crate) fn record_chunk(&mut self, id: SequenceId, chunk: &ResponseChunk) -> bool {
         // The HTTP frontend of a hung server can still return errors.
-        if matches!(chunk.end, Some(End::Fault(_))) {
+        if matches!(chunk.end, Some(StreamEnd::Error(_))) {
             return false;
         }
         self.timer.reset();
@@ -87,22 +89,23 @@ impl ServerWatchdog {
     pub(crate) fn check<'a>(
         &mut self,
         now: Instant,
-        flights: impl Iterator<Item = &'a mut Flight>,
+        sequences: impl Iterator<Item = &'a mut RemoteSequence>,
     ) -> Option<WatchdogAction> {
         if self.last_check.is_some_and(|last| now < last + CHECK_INTERVAL) {
             return None;
         }
         self.last_check = Some(now);
         self.residual_allowance = self.residual_allowance.saturating_sub(CHECK_INTERVAL);
-        let flights: Vec<_> = flights.collect();
-        if flights.is_empty() && !self.stalled {
+        let sequences: Vec<_> = sequences.collect();
+        if sequences.is_empty() && !self.stalled {
             self.timer.reset();
             return None;
         }
         let pending =
-            flights.iter().filter(|flight| flight.last.is_none()).map(|flight| flight.request.prompt.len() as u64);
+            sequences.iter().filter(|sequence| sequence.last_token_at.is_none()).map(|sequence| sequence.request.prompt.len() as u64);
         let backlog = pending.clone().sum::<u64>();
-        // The server shows progress once any prompt is done, while a single request may wait behind all of them.
+        // The server shows progress once any prompt is done, while a single request may wait behind
+        // all of them.
         let until_progress = backlog.min(pending.max().unwrap_or(0) + CO_SCHEDULED_TOKENS);
         self.residual_allowance = self.residual_allowance.max(self.config.prefill_allowance(until_progress));
         self.timer.tick(self.residual_allowance);
@@ -116,11 +119,11 @@ impl ServerWatchdog {
             return Some(if was_stalled { WatchdogAction::Probe } else { WatchdogAction::FailAll });
         }
         let mut expired = Vec::new();
-        for flight in flights {
-            let timeout = if flight.last.is_none() { FIRST_TOKEN_TIMEOUT } else { NEXT_TOKEN_TIMEOUT };
-            flight.stall_timer.tick(self.config.prefill_allowance(backlog));
-            if flight.stall_timer.exceeds(timeout.max(self.config.timeout)) {
-                expired.push(flight.request.id);
+        for sequence in sequences {
+            let timeout = if sequence.last_token_at.is_none() { FIRST_TOKEN_TIMEOUT } else { NEXT_TOKEN_TIMEOUT };
+            sequence.stall_timer.tick(self.config.prefill_allowance(backlog));
+            if sequence.stall_timer.exceeds(timeout.max(self.config.timeout)) {
+                expired.push(sequence.request.id);
             }
         }
         (!expired.is_empty()).then_some(WatchdogAction::Fail(expired))
@@ -132,16 +135,17 @@ mod tests {
     use super::*;
     use crate::tests::request;
 
-    /// Checks one silent request every `interval`; returns the first action and the number of checks before it.
+    /// Checks one silent request every `interval`; returns the first action and the number of
+    /// checks before it.
     fn first_action(prompt_tokens: usize, interval: Duration, server_active: bool) -> Option<(WatchdogAction, u32)> {
         let start = Instant::now();
-        let mut flight = Flight::new(request(1, &vec![1; prompt_tokens]), 0, start);
+        let mut sequence = RemoteSequence::new(request(1, &vec![1; prompt_tokens]), 0, start);
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
         (0..10_000).find_map(|checks| {
             if server_active {
                 watchdog.record_activity();
             }
-            Some((watchdog.check(start + interval * checks, std::iter::once(&mut flight))?, checks))
+            Some((watchdog.check(start + interval * checks, std::iter::once(&mut sequence))?, checks))
         })
     }
 
@@ -153,8 +157,8 @@ mod tests {
     /// Checks until the next action and returns it with the seconds that passed.
     fn next_action(watchdog: &mut ServerWatchdog, prompts: &[usize]) -> (WatchdogAction, u32) {
         let start = watchdog.last_check.unwrap_or_else(Instant::now);
-        let mut flights: Vec<_> = prompts.iter().map(|len| Flight::new(request(1, &vec![1; *len]), 0, start)).collect();
-        let check = |checks| Some((watchdog.check(start + CHECK_INTERVAL * checks, flights.iter_mut())?, checks / 4));
+        let mut sequences: Vec<_> = prompts.iter().map(|len| RemoteSequence::new(request(1, &vec![1; *len]), 0, start)).collect();
+        let check = |checks| Some((watchdog.check(start + CHECK_INTERVAL * checks, sequences.iter_mut())?, checks / 4));
         (1..10_000).find_map(check).expect("an action")
     }
 
@@ -175,7 +179,7 @@ mod tests {
     fn cancelled_prefill_is_not_a_stall() {
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
         let now = Instant::now();
-        watchdog.check(now, std::iter::once(&mut Flight::new(request(1, &[1; 2_000]), 0, now)));
+        watchdog.check(now, std::iter::once(&mut RemoteSequence::new(request(1, &[1; 2_000]), 0, now)));
         watchdog.check(now + CHECK_INTERVAL, std::iter::empty());
         assert_eq!(next_action(&mut watchdog, &[1]), (WatchdogAction::FailAll, 59));
     }

@@ -1,9 +1,9 @@
-//! The engine's side of the lower tiers: evicted blocks go down, fetched ones come up, each under the scheduler's word.
+//! Offloads evicted blocks to host memory and disk, and onboards them when the scheduler requests
+//! it.
 //!
-//! Called by the engine at the turns of a step; calls the tiers, which never wait for a disk. The bytes of an evicted block
-//! are copied between the plan that evicts it and the computation that overwrites them; those of a fetched block are
-//! written to its slot only while a sequence waits for it, after its tokens and parent were compared.
-//! Never: hands a block to two owners, waits beyond a deadline. Bounds: those of the tiers; one entry a ticket.
+//! An evicted block is copied out after scheduling and before the forward pass overwrites it. A
+//! fetched block is written to its slot only if a sequence still waits for it and its tokens and
+//! parent match. Steps never block on disk I/O, and every fetch has a deadline.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,83 +11,79 @@ use std::time::Duration;
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
-use starling_kv::offload::Arrival;
+use starling_kv::offload::FetchResult;
 use starling_kv::offload::DiskError;
-use starling_kv::offload::Ticket;
-use starling_kv::offload::TierBlock;
+use starling_kv::offload::FetchId;
+use starling_kv::offload::OffloadedBlock;
 use starling_kv::offload::TierInventory;
-use starling_kv::offload::TierOptions;
+use starling_kv::offload::OffloadOptions;
 use starling_kv::offload::TierReader;
-use starling_kv::offload::TierShape;
-use starling_kv::offload::TierStats;
-use starling_kv::offload::Tiers;
-use starling_kv::offload::Worth;
+use starling_kv::offload::OffloadBlockSpec;
+use starling_kv::offload::OffloadStats;
+use starling_kv::offload::OffloadStore;
+use starling_kv::offload::FetchPlan;
 
 use super::CoreEngine;
 use crate::backend::Backend;
-use crate::scheduler::Below;
-use crate::scheduler::Fetch;
-use crate::scheduler::Plan;
+use crate::scheduler::OffloadLookup;
+use crate::scheduler::FetchRequest;
+use crate::scheduler::SchedulerOutput;
 use crate::scheduler::Sequence;
 
-/// Longest wait for blocks when there is nothing to compute.
-pub(super) const ARRIVAL_WAIT: Duration = Duration::from_millis(5);
+/// How long a step with nothing to compute waits for fetched blocks.
+pub(super) const FETCH_POLL_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// What lies below the device of one engine.
+/// An engine's offload tiers and in-flight fetches.
 #[derive(Debug, Default)]
-pub(super) struct Lower {
-    tiers: Option<Tiers>,
-    /// What came for each ticket so far.
-    waiting: HashMap<Ticket, Vec<Fate>>,
+pub(super) struct Offloader {
+    tiers: Option<OffloadStore>,
+    /// Per-block status of each fetch.
+    pending: HashMap<FetchId, Vec<FetchStatus>>,
 }
 
-/// What became of a block that was asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    /// It is still to come.
-    Open,
-    /// It is in its slot.
-    Came(Tier),
-    /// It will not come.
-    Lost,
+enum FetchStatus {
+    Pending,
+    /// Written to its device slot.
+    Loaded(Tier),
+    Failed,
 }
 
-impl Below for Lower {
-    fn worth(&mut self, chain: &[BlockHash]) -> Option<Worth> {
-        self.tiers.as_ref()?.worth(chain)
+impl OffloadLookup for Offloader {
+    fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan> {
+        self.tiers.as_ref()?.plan_fetch(chain)
     }
 }
 
-impl Lower {
-    /// Counts the uses of a new sequence's blocks.
-    pub(super) fn note(&self, sequence: Option<&Sequence>) {
+impl Offloader {
+    /// Records an access to each of a new sequence's blocks.
+    pub(super) fn record_access(&self, sequence: Option<&Sequence>) {
         if let (Some(tiers), Some(sequence)) = (&self.tiers, sequence) {
-            tiers.note(sequence.hashes());
+            tiers.record_access(sequence.hashes());
         }
     }
 
-    /// The tiers' clock; stands still without tiers.
+    /// Returns the tiers' clock, or zero if offloading is disabled.
     pub(super) fn now(&self) -> Duration {
-        self.tiers.as_ref().map_or(Duration::ZERO, Tiers::now)
+        self.tiers.as_ref().map_or(Duration::ZERO, OffloadStore::now)
     }
 
-    /// Asks for what a plan wants fetched.
-    pub(super) fn begin(&mut self, fetches: &[Fetch]) {
+    pub(super) fn start_fetches(&mut self, fetches: &[FetchRequest]) {
         let Some(tiers) = &self.tiers else { return };
         for fetch in fetches {
-            self.waiting.insert(fetch.ticket, vec![Fate::Open; fetch.chain.len()]);
-            tiers.fetch(fetch.ticket, &fetch.chain);
+            self.pending.insert(fetch.fetch_id, vec![FetchStatus::Pending; fetch.chain.len()]);
+            tiers.fetch(fetch.fetch_id, &fetch.chain);
         }
     }
 
-    /// Learns from a step how long a prompt token takes. Steps that mostly decode say nothing about it.
-    pub(super) fn computed(&self, plan: &Plan, began: Duration, takes: Duration) {
+    /// Updates the estimated prefill time per token. Steps dominated by decode are ignored.
+    pub(super) fn record_step(&self, scheduled: &SchedulerOutput, started_at: Duration, simulated_time: Duration) {
         let Some(tiers) = &self.tiers else { return };
-        let all: usize = plan.items.iter().map(|item| item.count).sum();
-        let prefill: usize = plan.items.iter().map(|item| item.count).filter(|count| *count > 1).sum();
-        if 2 * prefill > all {
-            let took = if takes.is_zero() { tiers.now().saturating_sub(began) } else { takes };
-            tiers.computed(all, took);
+        let total_tokens: usize = scheduled.items.iter().map(|item| item.num_tokens).sum();
+        let prefill_tokens: usize = scheduled.items.iter().map(|item| item.num_tokens).filter(|count| *count > 1).sum();
+        if 2 * prefill_tokens > total_tokens {
+            let elapsed = if simulated_time.is_zero() { tiers.now().saturating_sub(started_at) } else { simulated_time };
+            tiers.record_prefill(total_tokens, elapsed);
         }
     }
 
@@ -98,154 +94,157 @@ impl Lower {
     }
 
     pub(super) fn inventory(&self) -> Vec<TierInventory> {
-        self.tiers.as_ref().map(Tiers::inventory).unwrap_or_default()
+        self.tiers.as_ref().map(OffloadStore::inventory).unwrap_or_default()
     }
 
     pub(super) fn reader(&self) -> Option<TierReader> {
-        self.tiers.as_ref().map(Tiers::reader)
+        self.tiers.as_ref().map(OffloadStore::reader)
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        self.tiers.as_ref().is_some_and(Tiers::has_failed)
+        self.tiers.as_ref().is_some_and(OffloadStore::has_failed)
     }
 
-    pub(super) fn stats(&self) -> Option<TierStats> {
-        self.tiers.as_ref().map(Tiers::stats)
+    pub(super) fn stats(&self) -> Option<OffloadStats> {
+        self.tiers.as_ref().map(OffloadStore::stats)
     }
 
-    /// Enters the fate of one block. True once it is known how many of the leading blocks come.
-    fn enter(&mut self, ticket: Ticket, index: usize, fate: Fate) -> bool {
-        let Some(blocks) = self.waiting.get_mut(&ticket) else { return false };
+    /// Records one block's status. Returns true once the length of the loaded prefix is final.
+    fn record_status(&mut self, fetch_id: FetchId, index: usize, status: FetchStatus) -> bool {
+        let Some(blocks) = self.pending.get_mut(&fetch_id) else { return false };
         if let Some(block) = blocks.get_mut(index) {
-            *block = fate;
+            *block = status;
         }
-        // Behind a block that does not come nothing is of use.
-        blocks.iter().find(|block| !matches!(block, Fate::Came(_))).is_none_or(|block| *block == Fate::Lost)
+        // Blocks after a failed block are unusable.
+        blocks.iter().find(|block| !matches!(block, FetchStatus::Loaded(_))).is_none_or(|block| *block == FetchStatus::Failed)
     }
 
-    /// Waits no more; how many of the leading blocks have come.
-    fn forget(&mut self, ticket: Ticket, late: bool) -> usize {
-        let blocks = self.waiting.remove(&ticket).unwrap_or_default();
-        let tier = |block: &Fate| if let Fate::Came(tier) = block { Some(*tier) } else { None };
-        let came: Vec<Tier> = blocks.iter().map_while(tier).collect();
+    /// Ends a fetch and returns the number of leading blocks loaded.
+    fn finish_fetch(&mut self, fetch_id: FetchId, timed_out: bool) -> usize {
+        let blocks = self.pending.remove(&fetch_id).unwrap_or_default();
+        let tier = |block: &FetchStatus| if let FetchStatus::Loaded(tier) = block { Some(*tier) } else { None };
+        let source_tiers: Vec<Tier> = blocks.iter().map_while(tier).collect();
         if let Some(tiers) = &self.tiers {
-            tiers.forget(ticket, late, &came);
+            tiers.finish_fetch(fetch_id, timed_out, &source_tiers);
         }
-        came.len()
+        source_tiers.len()
     }
 }
 
 impl<B: Backend> CoreEngine<B> {
-    /// Opens the tiers. A disk that cannot be used leaves those above it.
-    pub(super) fn open_lower(&mut self, options: &TierOptions) -> Result<(), DiskError> {
+    /// Opens the offload tiers. If the disk is unusable, returns the error and keeps the host tier.
+    pub(super) fn open_offload_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
         let card = &self.capabilities.card;
-        let shape = TierShape {
+        let shape = OffloadBlockSpec {
             block_bytes: self.backend.block_bytes(),
-            block_tokens: card.block_tokens as usize,
+            block_size: card.block_size as usize,
             layout_digest: self.capabilities.layout_digest,
             seed: card.hash_seed,
         };
-        // A backend without memory for blocks has nothing to keep.
+        // A backend without KV memory has nothing to offload.
         if shape.block_bytes == 0 || self.capabilities.limits.kv_blocks == 0 {
             return Ok(());
         }
-        let (opened, result) = match Tiers::open(options, shape) {
+        let (opened, result) = match OffloadStore::open(options, shape) {
             Ok(tiers) => (tiers, Ok(())),
             Err(error) => {
-                let host = TierOptions { host_bytes: options.host_bytes, disk: None };
-                (Tiers::open(&host, shape).ok().flatten(), Err(error))
+                let host = OffloadOptions { host_bytes: options.host_bytes, disk: None };
+                (OffloadStore::open(&host, shape).ok().flatten(), Err(error))
             }
         };
         if opened.is_some() {
-            self.scheduler.pool_mut().note_evicted();
+            self.scheduler.pool_mut().track_evictions();
         }
-        self.lower = Lower { tiers: opened, waiting: HashMap::new() };
+        self.offloader = Offloader { tiers: opened, pending: HashMap::new() };
         result
     }
 
-    /// Forgets what was evicted and not handed down at once: its slot may have another owner's bytes by now, and a block lost
-    /// to the cache is better than a wrong one in it.
-    pub(super) fn drop_overwritten(&mut self) {
+    /// Discards evictions that were not offloaded immediately, because their slots may have been
+    /// overwritten.
+    pub(super) fn discard_stale_evictions(&mut self) {
         drop(self.scheduler.pool_mut().take_evicted());
     }
 
-    /// Hands down what was evicted since the last call, before its slots are written. Whoever else makes room in the pool
-    /// calls this before anything is written there.
-    pub(super) fn spill(&mut self) {
-        let Some(tiers) = &self.lower.tiers else { return };
+    /// Offloads the blocks evicted since the last call. Must run after every allocation, before the
+    /// slots are written.
+    pub(super) fn offload_evicted(&mut self) {
+        let Some(tiers) = &self.offloader.tiers else { return };
         for evicted in self.scheduler.pool_mut().take_evicted() {
-            if tiers.wants(evicted.hash) {
+            if tiers.should_offload(evicted.hash) {
                 let (hash, parent, tokens) = (evicted.hash, evicted.parent, evicted.tokens);
                 let bytes = self.backend.read_block(evicted.slot).into();
-                tiers.offer(TierBlock { hash, parent, tokens, bytes });
+                tiers.offload(OffloadedBlock { hash, parent, tokens, bytes });
             }
         }
     }
 
-    /// Takes what has come from below, waiting up to `wait` for the first; gives up what is overdue or not waited for.
-    pub(super) fn take_arrivals(&mut self, wait: Duration) {
-        for ticket in self.scheduler.take_abandoned() {
-            self.lower.forget(ticket, false);
+    /// Onboards fetched blocks, waiting up to `timeout` for the first. Ends canceled and expired
+    /// fetches.
+    pub(super) fn poll_fetches(&mut self, timeout: Duration) {
+        for fetch_id in self.scheduler.take_canceled_fetches() {
+            self.offloader.finish_fetch(fetch_id, false);
         }
-        let Some(tiers) = &self.lower.tiers else { return };
-        for arrival in tiers.arrived(wait) {
-            let (ticket, index) = (arrival.ticket, arrival.index);
-            let fate = if self.land(&arrival) { Fate::Came(arrival.tier) } else { Fate::Lost };
-            if self.lower.enter(ticket, index, fate) {
-                let blocks = self.lower.forget(ticket, false);
-                self.scheduler.fetched(ticket, blocks);
+        let Some(tiers) = &self.offloader.tiers else { return };
+        for fetched in tiers.poll_results(timeout) {
+            let (fetch_id, index) = (fetched.fetch_id, fetched.index);
+            let status = if self.onboard_block(&fetched) { FetchStatus::Loaded(fetched.tier) } else { FetchStatus::Failed };
+            if self.offloader.record_status(fetch_id, index, status) {
+                let blocks = self.offloader.finish_fetch(fetch_id, false);
+                self.scheduler.complete_fetch(fetch_id, blocks);
             }
         }
-        for ticket in self.scheduler.overdue(self.lower.now()) {
-            let blocks = self.lower.forget(ticket, true);
-            tracing::debug!(blocks, "blocks of a lower tier are late; the rest is computed");
-            self.scheduler.fetched(ticket, blocks);
+        for fetch_id in self.scheduler.expired_fetches(self.offloader.now()) {
+            let blocks = self.offloader.finish_fetch(fetch_id, true);
+            tracing::debug!(blocks, "offload tier fetch timed out; recomputing the remaining blocks");
+            self.scheduler.complete_fetch(fetch_id, blocks);
         }
     }
 
-    /// Writes a block to its slot. False when it did not come, is not the one that was asked for, or nobody waits for it.
-    fn land(&mut self, arrival: &Arrival) -> bool {
-        let Some(block) = &arrival.block else { return false };
-        let Some(awaited) = self.scheduler.awaited(arrival.ticket, arrival.index) else { return false };
-        if block.parent != awaited.parent || *block.tokens != *awaited.tokens {
+    /// Writes a fetched block to its slot. Returns false if the block is missing, mismatched or no
+    /// longer needed.
+    fn onboard_block(&mut self, fetched: &FetchResult) -> bool {
+        let Some(block) = &fetched.block else { return false };
+        let Some(target) = self.scheduler.onboard_target(fetched.fetch_id, fetched.index) else { return false };
+        if block.parent != target.parent || *block.tokens != *target.tokens {
             return false;
         }
-        let began = self.lower.now();
-        let written = self.backend.write_block(awaited.slot, &block.bytes).is_ok();
-        if let Some(tiers) = self.lower.tiers.as_ref().filter(|_| written) {
-            tiers.copied(arrival.tier, tiers.now().saturating_sub(began));
+        let started_at = self.offloader.now();
+        let written = self.backend.write_block(target.slot, &block.bytes).is_ok();
+        if let Some(tiers) = self.offloader.tiers.as_ref().filter(|_| written) {
+            tiers.record_copy(fetched.tier, tiers.now().saturating_sub(started_at));
         }
         written
     }
 
-    /// What changed on every tier.
-    pub(super) fn news(&mut self) -> Vec<KvEvent> {
+    /// Drains the KV events of all tiers.
+    pub(super) fn collect_events(&mut self) -> Vec<KvEvent> {
         let mut events = self.scheduler.pool_mut().take_events();
-        if let Some(tiers) = &self.lower.tiers {
+        if let Some(tiers) = &self.offloader.tiers {
             events.extend(tiers.take_events());
         }
         events
     }
 
-    /// Writes what the device and the host hold to disk, beginnings of chains first, as far as time and disk allow.
-    pub(super) fn close_lower(&mut self, limit: Duration) {
-        let Some(tiers) = self.lower.tiers.take() else { return };
-        let until = tiers.now() + limit;
-        let room = tiers.stats().disk.blocks_max as usize;
+    /// Flushes device and host blocks to disk, parents first, until the timeout expires or the disk
+    /// is full.
+    pub(super) fn close_offload_tiers(&mut self, timeout: Duration) {
+        let Some(tiers) = self.offloader.tiers.take() else { return };
+        let deadline = tiers.now() + timeout;
+        let disk_capacity = tiers.stats().disk.max_blocks as usize;
         let pool = self.scheduler.pool();
-        for (parent, hash) in pool.inventory().into_iter().take(room) {
+        for (parent, hash) in pool.inventory().into_iter().take(disk_capacity) {
             let block = || {
-                let slot = pool.known(hash)?;
+                let slot = pool.slot_of(hash)?;
                 let (_, tokens) = pool.content(slot)?;
                 let bytes = self.backend.read_block(slot).into();
-                Some(TierBlock { hash, parent, tokens: tokens.into(), bytes })
+                Some(OffloadedBlock { hash, parent, tokens: tokens.into(), bytes })
             };
-            if !tiers.offer_within(hash, until, block) {
+            if !tiers.offload_blocking(hash, deadline, block) {
                 break;
             }
         }
-        let left = until.saturating_sub(tiers.now());
-        tiers.close(left);
+        let remaining = deadline.saturating_sub(tiers.now());
+        tiers.close(remaining);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The engine over a backend that gives logits, some of them broken.
+//! Tests the engine core with a backend that returns dense logits.
 
 use std::sync::Arc;
 
@@ -15,28 +15,28 @@ use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 
 const VOCAB: usize = 64;
-/// After this token the logits are not numbers.
+/// This token produces NaN logits.
 const POISON: TokenId = 63;
 
-/// Logits depend on the last token and its position; the likeliest is the last token plus one.
+/// Produces logits that peak at the last token ID plus one.
 #[derive(Debug, Default)]
-struct Dense {
+struct DenseBackend {
     logits: Vec<f32>,
     rows_missing: bool,
 }
 
-impl Backend for Dense {
-    fn forward(&mut self, batch: &Batch<'_>) -> Result<Computed<'_>, EngineError> {
+impl Backend for DenseBackend {
+    fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
         self.logits.clear();
-        for item in batch.items.iter().filter(|item| item.wants_logits) {
+        for item in batch.items.iter().filter(|item| item.needs_logits) {
             let last = item.tokens.last().copied().unwrap_or(0);
             let poisoned = if last == POISON { f32::NAN } else { 0.0 };
-            let near = |id: usize| -((id as f32 - last as f32 - 1.0).abs()) + poisoned;
-            self.logits.extend((0..VOCAB).map(near));
+            let logit = |id: usize| -((id as f32 - last as f32 - 1.0).abs()) + poisoned;
+            self.logits.extend((0..VOCAB).map(logit));
         }
         let keep = self.logits.len() / VOCAB - usize::from(self.rows_missing);
-        let rows = self.logits.chunks_exact(VOCAB).take(keep).map(Row::Dense).collect();
-        Ok(Computed { rows, takes: Duration::ZERO })
+        let rows = self.logits.chunks_exact(VOCAB).take(keep).map(LogitsRow::Dense).collect();
+        Ok(ForwardOutput { rows, simulated_time: Duration::ZERO })
     }
 
     fn read_block(&self, _: BlockSlot) -> Vec<u8> {
@@ -48,37 +48,37 @@ impl Backend for Dense {
     }
 }
 
-fn engine(backend: Dense) -> CoreEngine<Dense> {
+fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
     let card = ModelCard {
         id: ModelId::new("m").expect("name"),
         architecture: "test".into(),
         checkpoint: String::new(),
         context_length: 100,
         vocab_size: VOCAB as u32,
-        block_tokens: 4,
+        block_size: 4,
         bundle_digest: String::new(),
         eos_ids: vec![40],
         hash_seed: HashSeed(1),
     };
-    let limits = EngineLimits { sequences_max: 4, waiting_max: 4, batch_tokens_max: 16, kv_blocks: 64 };
+    let limits = EngineLimits { max_num_seqs: 4, max_waiting: 4, max_num_batched_tokens: 16, kv_blocks: 64 };
     CoreEngine::new(backend, Capabilities { card, layout_digest: 5, limits })
 }
 
-fn request(id: u64, prompt: &[TokenId], tokens_max: u32) -> SequenceRequest {
+fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
     SequenceRequest {
         id: SequenceId(id),
         prompt: Arc::from(prompt),
-        answered: 0,
+        resumed_tokens: 0,
         hash_seed: HashSeed(1),
         sampling: SamplingParams::greedy(),
-        stop: StopParams { tokens_max, tokens_min: 0, token_ids: vec![], ignore_eos: false },
+        stop: StopParams { max_tokens, min_tokens: 0, token_ids: vec![], ignore_eos: false },
         logprobs: None,
         priority: 0,
-        guide: None,
+        structured_output: None,
     }
 }
 
-fn finish(engine: &mut CoreEngine<Dense>) -> Vec<SequenceDelta> {
+fn run_until_idle(engine: &mut CoreEngine<DenseBackend>) -> Vec<SequenceDelta> {
     let mut deltas = Vec::new();
     loop {
         let output = engine.step().expect("step");
@@ -94,65 +94,65 @@ fn ids(deltas: &[SequenceDelta], id: u64) -> Vec<TokenId> {
 }
 
 #[test]
-fn broken_logits_end_their_own_sequence_with_an_error() {
-    let mut engine = engine(Dense::default());
-    engine.submit(request(1, &[10, 11, 12, 13, 14], 3)).expect("room");
-    engine.submit(request(2, &[20, 21, 22, 23, POISON], 3)).expect("room");
-    let deltas = finish(&mut engine);
+fn nan_logits_fail_only_their_sequence() {
+    let mut engine = engine(DenseBackend::default());
+    engine.submit(request(1, &[10, 11, 12, 13, 14], 3)).expect("has capacity");
+    engine.submit(request(2, &[20, 21, 22, 23, POISON], 3)).expect("has capacity");
+    let deltas = run_until_idle(&mut engine);
     assert_eq!(ids(&deltas, 1), [15, 16, 17]);
-    let broken: Vec<_> = deltas.iter().filter(|delta| delta.id.0 == 2).collect();
-    assert_eq!((broken.len(), broken[0].tokens.len(), broken[0].finish), (1, 0, Some(FinishReason::Error)));
-    assert_eq!(engine.inventory().len(), 1, "the block of the other one only");
-    assert!(engine.choosers.is_empty());
+    let failed: Vec<_> = deltas.iter().filter(|delta| delta.id.0 == 2).collect();
+    assert_eq!((failed.len(), failed[0].tokens.len(), failed[0].finish), (1, 0, Some(FinishReason::Error)));
+    assert_eq!(engine.inventory().len(), 1, "only the successful sequence's block is cached");
+    assert!(engine.sampling_states.is_empty());
 }
 
 #[test]
-fn the_token_that_ends_an_answer_is_reported_with_it() {
-    let mut engine = engine(Dense::default());
-    engine.submit(request(1, &[38], 9)).expect("room");
-    engine.submit(request(2, &[38], 1)).expect("room");
-    let mut beyond = request(3, &[38], 4);
-    (beyond.stop.ignore_eos, beyond.stop.token_ids) = (true, vec![41]);
-    engine.submit(beyond).expect("room");
-    let deltas = finish(&mut engine);
-    let ends: Vec<_> = deltas.iter().filter_map(|delta| Some((delta.id.0, delta.finish?))).collect();
-    assert_eq!(ends, [(2, FinishReason::Length), (1, FinishReason::Stop), (3, FinishReason::Stop)]);
+fn stop_token_is_included_in_output() {
+    let mut engine = engine(DenseBackend::default());
+    engine.submit(request(1, &[38], 9)).expect("has capacity");
+    engine.submit(request(2, &[38], 1)).expect("has capacity");
+    let mut past_eos = request(3, &[38], 4);
+    (past_eos.stop.ignore_eos, past_eos.stop.token_ids) = (true, vec![41]);
+    engine.submit(past_eos).expect("has capacity");
+    let deltas = run_until_idle(&mut engine);
+    let finish_reasons: Vec<_> = deltas.iter().filter_map(|delta| Some((delta.id.0, delta.finish?))).collect();
+    assert_eq!(finish_reasons, [(2, FinishReason::Length), (1, FinishReason::Stop), (3, FinishReason::Stop)]);
     assert_eq!((ids(&deltas, 1), ids(&deltas, 2), ids(&deltas, 3)), (vec![39, 40], vec![39], vec![39, 40, 41]));
     assert!(deltas.iter().take(3).all(|delta| delta.cached_tokens == Some(0)));
 }
 
 #[test]
-fn sampling_is_the_same_in_a_batch_and_continued() {
-    let sampled = |id: u64, prompt: &[TokenId], tokens_max: u32| {
+fn sampling_is_unchanged_by_batching_and_resumption() {
+    let sampled = |id: u64, prompt: &[TokenId], max_tokens: u32| {
         let sampling = SamplingParams { temperature: 1.0, top_p: 0.95, seed: 7, ..SamplingParams::greedy() };
-        let mut request = SequenceRequest { sampling, ..request(id, prompt, tokens_max) };
+        let mut request = SequenceRequest { sampling, ..request(id, prompt, max_tokens) };
         request.stop.ignore_eos = true;
         request
     };
-    let mut alone = engine(Dense::default());
-    alone.submit(sampled(1, &[5, 6], 20)).expect("room");
-    let whole = ids(&finish(&mut alone), 1);
-    if whole.contains(&POISON) {
+    let mut unbatched = engine(DenseBackend::default());
+    unbatched.submit(sampled(1, &[5, 6], 20)).expect("has capacity");
+    let expected = ids(&run_until_idle(&mut unbatched), 1);
+    if expected.contains(&POISON) {
         panic!("choose another seed");
     }
-    let mut batch = engine(Dense::default());
-    batch.submit(request(2, &[1; 30], 9)).expect("room");
-    batch.submit(sampled(1, &[5, 6], 20)).expect("room");
-    assert_eq!(ids(&finish(&mut batch), 1), whole);
-    batch.submit(sampled(3, &[&[5, 6], &whole[..8]].concat(), 12)).expect("room");
-    assert_eq!(ids(&finish(&mut batch), 3), whole[8..]);
+    let mut batch = engine(DenseBackend::default());
+    batch.submit(request(2, &[1; 30], 9)).expect("has capacity");
+    batch.submit(sampled(1, &[5, 6], 20)).expect("has capacity");
+    assert_eq!(ids(&run_until_idle(&mut batch), 1), expected);
+    batch.submit(sampled(3, &[&[5, 6], &expected[..8]].concat(), 12)).expect("has capacity");
+    assert_eq!(ids(&run_until_idle(&mut batch), 3), expected[8..]);
 }
 
 #[test]
-fn a_backend_that_loses_a_row_is_a_fault() {
-    let mut engine = engine(Dense { rows_missing: true, ..Dense::default() });
-    engine.submit(request(1, &[1], 1)).expect("room");
+fn missing_logits_row_fails_the_step() {
+    let mut engine = engine(DenseBackend { rows_missing: true, ..DenseBackend::default() });
+    engine.submit(request(1, &[1], 1)).expect("has capacity");
     assert!(matches!(engine.step(), Err(EngineError::Step(_))));
 }
 
 #[test]
-fn an_idle_engine_says_so() {
-    let mut engine = engine(Dense::default());
+fn empty_engine_reports_idle() {
+    let mut engine = engine(DenseBackend::default());
     assert!(engine.step().expect("step").idle);
     assert!(!engine.cancel(SequenceId(9)));
     assert_eq!(engine.load(), EngineLoad { blocks_total: 64, ..EngineLoad::default() });

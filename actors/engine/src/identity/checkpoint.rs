@@ -1,7 +1,7 @@
 //! Content digest of a checkpoint: its weight files and model configuration.
 //!
-//! Files are hashed with XXH3-128. Digests are cached by path, inode, size, mtime and ctime, as in Git's index. The
-//! ctime catches tools that preserve the mtime, such as `cp -p` and `rsync -t`.
+//! Files are hashed with XXH3-128. Digests are cached by path, inode, size, mtime and ctime, as in
+//! Git's index. The ctime catches tools that preserve the mtime, such as `cp -p` and `rsync -t`.
 
 use std::fs;
 use std::fs::File;
@@ -31,7 +31,8 @@ const CONFIG_FILES: [&str; 6] = [
 ];
 /// Name prefixes of the trainer state that `transformers` saves next to the weights.
 const TRAINER_STATE: [&str; 4] = ["optimizer", "scheduler", "rng_state", "training_args"];
-/// A file modified this recently could change again without a new timestamp, so its digest is not cached.
+/// A file modified this recently could change again without a new timestamp, so its digest is not
+/// cached.
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(2);
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
@@ -76,8 +77,8 @@ impl Checkpoint {
         Err(LoadError::Malformed { path: self.listed_path.clone(), reason })
     }
 
-    /// Returns the digest in hex, which does not depend on where the files are. `progress` receives the fraction of
-    /// bytes done, and is not called for cached files.
+    /// Returns the digest in hex, which does not depend on where the files are. `progress` receives
+    /// the fraction of bytes done, and is not called for cached files.
     pub fn digest(
         &self,
         cache: Option<&Path>,

@@ -1,8 +1,9 @@
 //! Model identity: which workers may share KV blocks and continue each other's requests.
 //!
-//! A served name does not identify a model, because weights and templates change under the same name.
-//! [`KvIdentity`] seeds the block hashes, so blocks computed by different models never match. [`ModelVersion`] adds
-//! the remaining fields of the model card and partitions a model's workers for routing.
+//! A served name does not identify a model, because weights and templates change under the same
+//! name. [`KvIdentity`] seeds the block hashes, so blocks computed by different models never match.
+//! [`ModelVersion`] adds the remaining fields of the model card and partitions a model's workers
+//! for routing.
 
 mod checkpoint;
 #[cfg(test)]
@@ -19,20 +20,24 @@ pub use self::checkpoint::Checkpoint;
 /// Operator-provided inputs for identifying a model.
 #[derive(Debug, Clone, Default)]
 pub struct IdentityOptions {
-    /// Free-form revision name. Different revisions are different versions, even if their files are identical.
+    /// Free-form revision name. Different revisions are different versions, even if their files are
+    /// identical.
     pub revision: Option<String>,
-    /// Directory that caches weight file digests across restarts. With `None`, every start reads the files.
+    /// Directory that caches weight file digests across restarts. With `None`, every start reads
+    /// the files.
     pub digest_cache: Option<PathBuf>,
 }
 
-/// Everything that determines a model's KV bytes. Requests add their adapter and salt with [`HashSeed::scoped`].
+/// Everything that determines a model's KV bytes. Requests add their adapter and salt with
+/// [`HashSeed::scoped`].
 #[derive(Debug, Clone, Copy)]
 pub struct KvIdentity<'a> {
     /// Served model name.
     pub model: &'a ModelId,
     /// See [`ModelCard::checkpoint`].
     pub checkpoint: &'a str,
-    /// The engine and its numerical settings, such as load-time quantization and activation precision.
+    /// The engine and its numerical settings, such as load-time quantization and activation
+    /// precision.
     pub numerics: &'a str,
     /// See [`ModelCard::bundle_digest`].
     pub bundle_digest: &'a str,

@@ -16,7 +16,8 @@ fn model_directory(config: &str, weights: &str) -> TempDir {
     directory
 }
 
-/// Returns the digest and whether any file was read. Runs "an hour from now", when every file is cacheable.
+/// Returns the digest and whether any file was read. Runs "an hour from now", when every file is
+/// cacheable.
 fn digest(model: &TempDir, cache: Option<&Path>) -> (String, bool) {
     let later = SystemTime::now() + Duration::from_secs(3_600);
     let mut read = false;

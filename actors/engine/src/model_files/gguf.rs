@@ -1,16 +1,14 @@
-//! Reads a GGUF file: metadata and where each tensor lies, every length checked against the file.
+//! Parses the metadata and tensor table of little-endian GGUF files, versions 2 and 3.
 //!
-//! Called by the loader; calls nothing but the memory map. Format: version 2 and 3 of
-//! <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>, little endian.
-//! Never: panics on any input, or returns a tensor that reaches past the end of the file.
-//! Bounds: arrays nest at most twice; every count is checked against the bytes that are left.
+//! Counts and tensor ranges are checked against the file size, and malformed input never panics.
+//! The format is specified at `https://github.com/ggml-org/ggml/blob/master/docs/gguf.md`.
 
 use std::collections::HashMap;
 use std::ops::Range;
 
 use crate::model_files::tensor_type::TensorType;
 
-/// Where a tensor's bytes are and what they mean.
+/// Type, shape and location of a tensor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TensorInfo {
     /// Element type.
@@ -34,13 +32,13 @@ pub enum Value {
     Float(f64),
     /// True or false.
     Bool(bool),
-    /// Text.
+    /// A UTF-8 string.
     Text(String),
-    /// Text, many.
+    /// An array of strings.
     Texts(Vec<String>),
-    /// Numbers, many; integers and floats alike.
+    /// An array of integers or floats.
     Numbers(Vec<f64>),
-    /// An array of something that no Llama model needs; counted, not kept.
+    /// The length of a nested array, whose contents are discarded.
     Skipped(u64),
 }
 
@@ -55,53 +53,53 @@ pub struct Gguf {
 
 const MAGIC: &[u8; 4] = b"GGUF";
 /// The format gives tensors at most four dimensions.
-const DIMENSIONS_MAX: u32 = 4;
-const NESTING_MAX: u32 = 2;
-const ALIGNMENT_DEFAULT: usize = 32;
+const MAX_DIMENSIONS: u32 = 4;
+const MAX_NESTING: u32 = 2;
+const DEFAULT_ALIGNMENT: usize = 32;
 
-/// A position in the file; every read says what it was reading when it fails.
+/// A bounds-checked reader whose errors name the field being read.
 struct Cursor<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 impl<'a> Cursor<'a> {
-    fn take(&mut self, len: usize, what: &str) -> Result<&'a [u8], String> {
-        let end = self.at.checked_add(len).filter(|&end| end <= self.bytes.len());
-        let end = end.ok_or_else(|| format!("{what} at byte {} reaches past the end of the file", self.at))?;
-        let taken = &self.bytes[self.at..end];
-        self.at = end;
-        Ok(taken)
+    fn take(&mut self, len: usize, field: &str) -> Result<&'a [u8], String> {
+        let end = self.position.checked_add(len).filter(|&end| end <= self.bytes.len());
+        let end = end.ok_or_else(|| format!("{field} at byte {} reaches past the end of the file", self.position))?;
+        let slice = &self.bytes[self.position..end];
+        self.position = end;
+        Ok(slice)
     }
 
-    fn array<const N: usize>(&mut self, what: &str) -> Result<[u8; N], String> {
+    fn array<const N: usize>(&mut self, field: &str) -> Result<[u8; N], String> {
         let mut out = [0; N];
-        out.copy_from_slice(self.take(N, what)?);
+        out.copy_from_slice(self.take(N, field)?);
         Ok(out)
     }
 
-    fn u32(&mut self, what: &str) -> Result<u32, String> {
-        Ok(u32::from_le_bytes(self.array(what)?))
+    fn u32(&mut self, field: &str) -> Result<u32, String> {
+        Ok(u32::from_le_bytes(self.array(field)?))
     }
 
-    fn u64(&mut self, what: &str) -> Result<u64, String> {
-        Ok(u64::from_le_bytes(self.array(what)?))
+    fn u64(&mut self, field: &str) -> Result<u64, String> {
+        Ok(u64::from_le_bytes(self.array(field)?))
     }
 
-    /// A count of things that each need at least `least` bytes.
-    fn count(&mut self, least: usize, what: &str) -> Result<usize, String> {
-        let count = self.u64(what)?;
-        let left = (self.bytes.len() - self.at) as u64;
-        if count.checked_mul(least as u64).is_none_or(|need| need > left) {
-            return Err(format!("{what} is {count}, more than the {left} bytes left in the file can hold"));
+    /// Reads an item count and checks that the items can fit in the rest of the file.
+    fn count(&mut self, min_item_bytes: usize, field: &str) -> Result<usize, String> {
+        let count = self.u64(field)?;
+        let remaining = (self.bytes.len() - self.position) as u64;
+        if count.checked_mul(min_item_bytes as u64).is_none_or(|needed| needed > remaining) {
+            return Err(format!("{field} is {count}, more than the {remaining} bytes left in the file can hold"));
         }
-        usize::try_from(count).map_err(|_| format!("{what} does not fit this machine"))
+        usize::try_from(count).map_err(|_| format!("{field} overflows usize"))
     }
 
-    fn text(&mut self, what: &str) -> Result<String, String> {
-        let len = self.count(1, what)?;
-        let bytes = self.take(len, what)?;
-        std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| format!("{what} is not UTF-8"))
+    fn text(&mut self, field: &str) -> Result<String, String> {
+        let len = self.count(1, field)?;
+        let bytes = self.take(len, field)?;
+        std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| format!("{field} is not UTF-8"))
     }
 
     fn scalar(&mut self, kind: u32, key: &str) -> Result<Value, String> {
@@ -127,18 +125,18 @@ impl<'a> Cursor<'a> {
         if kind != 9 {
             return self.scalar(kind, key);
         }
-        if depth >= NESTING_MAX {
-            return Err(format!("metadata {key:?} nests arrays deeper than {NESTING_MAX}"));
+        if depth >= MAX_NESTING {
+            return Err(format!("metadata {key:?} nests arrays deeper than {MAX_NESTING}"));
         }
         let kind = self.u32(key)?;
-        let least = match kind {
+        let min_item_bytes = match kind {
             0 | 1 | 7 => 1,
             2 | 3 => 2,
             4..=6 => 4,
             9 => 12,
             _ => 8,
         };
-        let count = self.count(least, key)?;
+        let count = self.count(min_item_bytes, key)?;
         if kind == 8 {
             return Ok(Value::Texts((0..count).map(|_| self.text(key)).collect::<Result<_, _>>()?));
         }
@@ -158,8 +156,8 @@ impl<'a> Cursor<'a> {
     fn tensor(&mut self) -> Result<(String, TensorInfo, u64), String> {
         let name = self.text("a tensor's name")?;
         let dimensions = self.u32(&name)?;
-        if dimensions == 0 || dimensions > DIMENSIONS_MAX {
-            return Err(format!("tensor {name:?} has {dimensions} dimensions, 1 to {DIMENSIONS_MAX} are allowed"));
+        if dimensions == 0 || dimensions > MAX_DIMENSIONS {
+            return Err(format!("tensor {name:?} has {dimensions} dimensions, 1 to {MAX_DIMENSIONS} are allowed"));
         }
         let overflow = || format!("tensor {name:?} is too large for this machine");
         let cols = usize::try_from(self.u64(&name)?).map_err(|_| overflow())?;
@@ -172,19 +170,19 @@ impl<'a> Cursor<'a> {
         let kind = TensorType::from_gguf(code).ok_or_else(|| {
             format!("tensor {name:?} has type {code}, which is not supported: use {}", TensorType::NAMES)
         })?;
-        if cols == 0 || cols % kind.elements() != 0 {
-            return Err(format!("tensor {name:?} has rows of {cols}, not a multiple of {}", kind.elements()));
+        if cols == 0 || cols % kind.block_elements() != 0 {
+            return Err(format!("tensor {name:?} has rows of {cols}, not a multiple of {}", kind.block_elements()));
         }
-        let len = kind.bytes_for(cols).and_then(|row| row.checked_mul(rows)).ok_or_else(overflow)?;
+        let len = kind.row_bytes(cols).and_then(|row| row.checked_mul(rows)).ok_or_else(overflow)?;
         let offset = self.u64(&name)?;
         Ok((name, TensorInfo { kind, cols, rows, bytes: 0..len }, offset))
     }
 }
 
 impl Gguf {
-    /// Parses `bytes`, a whole file. The error says what is wrong, not which file.
+    /// Parses a complete file. Errors do not include the path.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let mut cursor = Cursor { bytes, at: 0 };
+        let mut cursor = Cursor { bytes, position: 0 };
         if cursor.take(4, "the magic").ok() != Some(MAGIC) {
             return Err("this is not a GGUF file: it does not start with \"GGUF\"".to_owned());
         }
@@ -201,19 +199,19 @@ impl Gguf {
             let value = cursor.value(kind, &key, 0)?;
             metadata.insert(key, value);
         }
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         for _ in 0..tensor_count {
-            found.push(cursor.tensor()?);
+            entries.push(cursor.tensor()?);
         }
         let alignment = match metadata.get("general.alignment") {
-            None => ALIGNMENT_DEFAULT,
+            None => DEFAULT_ALIGNMENT,
             Some(&Value::Unsigned(n)) if n.is_power_of_two() && n <= 1 << 20 => n as usize,
             Some(other) => return Err(format!("general.alignment is {other:?}, a power of two is needed")),
         };
-        let data = cursor.at.next_multiple_of(alignment);
+        let data_start = cursor.position.next_multiple_of(alignment);
         let mut tensors = HashMap::new();
-        for (name, mut info, offset) in found {
-            let start = usize::try_from(offset).ok().and_then(|offset| data.checked_add(offset));
+        for (name, mut info, offset) in entries {
+            let start = usize::try_from(offset).ok().and_then(|offset| data_start.checked_add(offset));
             let end = start.and_then(|start| start.checked_add(info.bytes.end)).filter(|&end| end <= bytes.len());
             let (Some(start), Some(end)) = (start, end) else {
                 return Err(format!("tensor {name:?} reaches past the end of the file: is the download complete?"));
@@ -224,12 +222,12 @@ impl Gguf {
         Ok(Self { metadata, tensors })
     }
 
-    /// What the file says it is.
+    /// Returns `general.architecture`, or `(none)` if absent.
     pub fn architecture(&self) -> &str {
         self.text("general.architecture").unwrap_or("(none)")
     }
 
-    /// A count under `key`, if it is there and one.
+    /// Returns the value of `key` if it is an unsigned integer.
     pub fn unsigned(&self, key: &str) -> Option<u64> {
         match self.metadata.get(key)? {
             Value::Unsigned(n) => Some(*n),
@@ -237,7 +235,7 @@ impl Gguf {
         }
     }
 
-    /// A number under `key`.
+    /// Returns the value of `key` if it is a float or an unsigned integer.
     pub fn float(&self, key: &str) -> Option<f64> {
         match self.metadata.get(key)? {
             Value::Float(x) => Some(*x),
@@ -246,7 +244,7 @@ impl Gguf {
         }
     }
 
-    /// True or false under `key`.
+    /// Returns the value of `key` if it is a boolean.
     pub fn bool(&self, key: &str) -> Option<bool> {
         match self.metadata.get(key)? {
             Value::Bool(b) => Some(*b),
@@ -254,7 +252,7 @@ impl Gguf {
         }
     }
 
-    /// Text under `key`.
+    /// Returns the value of `key` if it is a string.
     pub fn text(&self, key: &str) -> Option<&str> {
         match self.metadata.get(key)? {
             Value::Text(text) => Some(text),
@@ -262,7 +260,7 @@ impl Gguf {
         }
     }
 
-    /// Texts under `key`.
+    /// Returns the value of `key` if it is a string array.
     pub fn texts(&self, key: &str) -> Option<&[String]> {
         match self.metadata.get(key)? {
             Value::Texts(texts) => Some(texts),
@@ -270,7 +268,7 @@ impl Gguf {
         }
     }
 
-    /// Numbers under `key`.
+    /// Returns the value of `key` if it is a numeric array.
     pub fn numbers(&self, key: &str) -> Option<&[f64]> {
         match self.metadata.get(key)? {
             Value::Numbers(numbers) => Some(numbers),
@@ -293,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_larger_than_the_file_is_refused_before_anything_is_allocated() {
+    fn oversized_count_is_rejected_before_allocation() {
         let error = Gguf::parse(&header(u64::MAX, 0)).unwrap_err();
         assert!(error.contains("number of tensors"), "{error}");
         let error = Gguf::parse(&header(0, 1 << 40)).unwrap_err();
@@ -301,14 +299,14 @@ mod tests {
     }
 
     #[test]
-    fn another_file_is_named_as_such() {
+    fn wrong_magic_or_version_is_rejected() {
         assert!(Gguf::parse(b"PK\x03\x04").unwrap_err().contains("not a GGUF file"));
         assert!(Gguf::parse(b"").unwrap_err().contains("not a GGUF file"));
         assert!(Gguf::parse(b"GGUF\x01\0\0\0").unwrap_err().contains("version 1"));
     }
 
     #[test]
-    fn a_tensor_past_the_end_is_refused() {
+    fn out_of_bounds_tensor_is_rejected() {
         let mut bytes = header(1, 0);
         bytes.extend(1u64.to_le_bytes());
         bytes.push(b'x');
@@ -317,24 +315,24 @@ mod tests {
         bytes.extend(0u32.to_le_bytes());
         bytes.extend(0u64.to_le_bytes());
         assert!(Gguf::parse(&bytes).unwrap_err().contains("past the end"));
-        let data = bytes.len().next_multiple_of(32);
-        bytes.resize(data + 256, 0);
+        let data_start = bytes.len().next_multiple_of(32);
+        bytes.resize(data_start + 256, 0);
         let gguf = Gguf::parse(&bytes).unwrap();
-        assert_eq!(gguf.tensors["x"].bytes, data..data + 256);
+        assert_eq!(gguf.tensors["x"].bytes, data_start..data_start + 256);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_parsed_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-            let _parsed_or_refused = Gguf::parse(&bytes);
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+            let _result = Gguf::parse(&bytes);
             let mut with_header = header(2, 3);
             with_header.extend(&bytes);
-            let _parsed_or_refused = Gguf::parse(&with_header);
+            let _result = Gguf::parse(&with_header);
         }
 
         #[test]
-        fn a_damaged_file_never_reaches_outside(
-            at in 0usize..200, byte in any::<u8>(), cut in 0usize..300,
+        fn corrupt_file_yields_no_out_of_bounds_tensor(
+            position in 0usize..200, byte in any::<u8>(), cut in 0usize..300,
         ) {
             let mut bytes = header(1, 1);
             bytes.extend(3u64.to_le_bytes());
@@ -353,7 +351,7 @@ mod tests {
             bytes.extend(0u64.to_le_bytes());
             bytes.resize(bytes.len().next_multiple_of(32) + 40, 7);
             let len = bytes.len();
-            bytes[at % len] = byte;
+            bytes[position % len] = byte;
             bytes.truncate(len.saturating_sub(cut % len));
             if let Ok(gguf) = Gguf::parse(&bytes) {
                 for info in gguf.tensors.values() {

@@ -1,7 +1,7 @@
-//! From the tokenizer in a GGUF file to a Hugging Face `tokenizer.json`.
+//! Converts a GGUF tokenizer to a Hugging Face `tokenizer.json`.
 //!
-//! Called by the GGUF loader; pure. Never: guesses. A pre-tokenizer or model kind that is not known is refused by
-//! name, because a nearly right tokenizer gives answers that are nearly right.
+//! Unknown tokenizer models and pre-tokenizers are rejected, because an approximation would
+//! silently degrade output.
 
 use serde_json::Value;
 use serde_json::json;
@@ -10,31 +10,31 @@ use starling_ids::TokenId;
 use super::gguf::Gguf;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-/// Token types of the format.
+/// GGUF token type codes.
 const CONTROL: f64 = 3.0;
 const USER_DEFINED: f64 = 4.0;
 
-/// Llama 3's split, as its `tokenizer.json` has it.
+/// Pre-tokenizer pattern from Llama 3's `tokenizer.json`.
 const LLAMA3_SPLIT: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
-/// Control tokens that end an answer in the chat formats of this family, beside the one the file names.
-const END_TEXTS: [&str; 5] = ["<|endoftext|>", "<|im_end|>", "<|eot_id|>", "<|end_of_text|>", "</s>"];
+/// Control tokens that end a turn in common chat formats, in addition to the declared EOS token.
+const EOS_TOKENS: [&str; 5] = ["<|endoftext|>", "<|im_end|>", "<|eot_id|>", "<|end_of_text|>", "</s>"];
 
-/// A tokenizer as a gateway needs it, and the tokens that end an answer.
+/// A tokenizer extracted from GGUF metadata.
 pub struct GgufTokenizer {
     /// Tokenizer and chat template.
     pub bundle: TokenizerBundle,
     /// End-of-sequence tokens.
     pub eos_ids: Vec<TokenId>,
     /// Number of token ids.
-    pub vocab: usize,
+    pub vocab_size: usize,
 }
 
 fn byte_level(use_regex: bool) -> Value {
     json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex})
 }
 
-/// How text is cut before merging; `(pre-tokenizer, merge whole words first)`.
+/// Returns the pre-tokenizer definition and the BPE `ignore_merges` flag.
 fn pre_tokenizer(name: &str) -> Result<(Value, bool), String> {
     match name {
         "smollm" => {
@@ -50,7 +50,7 @@ fn pre_tokenizer(name: &str) -> Result<(Value, bool), String> {
         }
         other => Err(format!(
             "pre-tokenizer {other:?} is not supported; supported: smollm, gpt2, llama-bpe. \
-             A Hugging Face folder of the same model brings its own tokenizer.json"
+             Use the model's Hugging Face directory, which includes tokenizer.json"
         )),
     }
 }
@@ -70,7 +70,7 @@ impl GgufTokenizer {
         let tokens = gguf.texts("tokenizer.ggml.tokens").ok_or("tokenizer.ggml.tokens is missing")?;
         let merges = gguf.texts("tokenizer.ggml.merges").ok_or("tokenizer.ggml.merges is missing")?;
         let types = gguf.numbers("tokenizer.ggml.token_type").unwrap_or_default();
-        let (cut, ignore_merges) = pre_tokenizer(gguf.text("tokenizer.ggml.pre").unwrap_or("default"))?;
+        let (pre_tokenizer_json, ignore_merges) = pre_tokenizer(gguf.text("tokenizer.ggml.pre").unwrap_or("default"))?;
         let special = |id: usize| types.get(id).copied() == Some(CONTROL);
         let added: Vec<Value> = (0..tokens.len())
             .filter(|&id| special(id) || types.get(id).copied() == Some(USER_DEFINED))
@@ -83,10 +83,10 @@ impl GgufTokenizer {
             .collect();
         let vocab: serde_json::Map<String, Value> =
             tokens.iter().enumerate().map(|(id, token)| (token.clone(), id.into())).collect();
-        let merges = merges.iter().map(|merge| pair(merge)).collect::<Result<Vec<_>, _>>()?;
+        let merges = merges.iter().map(|merge| parse_merge(merge)).collect::<Result<Vec<_>, _>>()?;
         let tokenizer = json!({
             "version": "1.0", "truncation": null, "padding": null, "added_tokens": added, "normalizer": null,
-            "pre_tokenizer": cut, "post_processor": byte_level(false), "decoder": byte_level(false),
+            "pre_tokenizer": pre_tokenizer_json, "post_processor": byte_level(false), "decoder": byte_level(false),
             "model": {
                 "type": "BPE", "dropout": null, "unk_token": null, "continuing_subword_prefix": null,
                 "end_of_word_suffix": null, "fuse_unk": false, "byte_fallback": false,
@@ -96,10 +96,10 @@ impl GgufTokenizer {
         let id = |key: &str| gguf.unsigned(key).and_then(|id| usize::try_from(id).ok()).filter(|&id| id < tokens.len());
         let (bos, eos) = (id("tokenizer.ggml.bos_token_id"), id("tokenizer.ggml.eos_token_id"));
         let eot = id("tokenizer.ggml.eot_token_id");
-        let named =
-            END_TEXTS.iter().filter_map(|text| (0..tokens.len()).find(|&id| special(id) && tokens[id] == *text));
+        let common_eos =
+            EOS_TOKENS.iter().filter_map(|text| (0..tokens.len()).find(|&id| special(id) && tokens[id] == *text));
         let mut eos_ids: Vec<TokenId> = Vec::new();
-        for id in eos.into_iter().chain(eot).chain(named) {
+        for id in eos.into_iter().chain(eot).chain(common_eos) {
             let id = id as TokenId;
             if !eos_ids.contains(&id) {
                 eos_ids.push(id);
@@ -110,16 +110,16 @@ impl GgufTokenizer {
             chat_template: gguf.text("tokenizer.chat_template").map(str::to_owned),
             bos_token: bos.map(|id| tokens[id].clone()),
             eos_token: eos.map(|id| tokens[id].clone()),
-            // Llama 3 files leave it out and mean yes.
+            // Llama 3 files omit this key but require a BOS token.
             add_bos: gguf.bool("tokenizer.ggml.add_bos_token").unwrap_or(ignore_merges),
-            drawing: Default::default(),
+            sampling_defaults: Default::default(),
         };
-        Ok(Self { bundle, eos_ids, vocab: tokens.len() })
+        Ok(Self { bundle, eos_ids, vocab_size: tokens.len() })
     }
 }
 
 /// A merge is two tokens with a space between; byte-level tokens hold no space themselves.
-fn pair(merge: &str) -> Result<Value, String> {
+fn parse_merge(merge: &str) -> Result<Value, String> {
     let (left, right) = merge.split_once(' ').ok_or_else(|| format!("merge {merge:?} is not two tokens"))?;
     Ok(json!([left, right]))
 }

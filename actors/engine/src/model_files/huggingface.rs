@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use serde_json::Value;
 use starling_ids::TokenId;
-use super::Borrowed;
+use super::ModelMetadata;
 use crate::error::LoadError;
-use starling_protocol::sampling::Drawing;
+use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Builds a [`LoadError::Malformed`] for `path`.
@@ -23,29 +23,29 @@ pub fn read_json(path: &Path) -> Result<Value, LoadError> {
     serde_json::from_str(&read(path)?).map_err(|error| malformed(path, format!("not JSON: {error}")))
 }
 
-/// A file that may be absent.
-pub fn read_json_if_there(path: &Path) -> Result<Value, LoadError> {
+/// Reads a JSON file, or returns `Null` if it does not exist.
+pub fn read_optional_json(path: &Path) -> Result<Value, LoadError> {
     if path.exists() { read_json(path) } else { Ok(Value::Null) }
 }
 
-/// Tokenizer and sizes of a folder of any architecture; weights need not be there.
-pub(super) fn voice(path: &Path) -> Result<Borrowed, LoadError> {
+/// Reads the metadata of a model directory, which need not contain weights.
+pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     let config_path = path.join("config.json");
     let json = read_json(&config_path)?;
-    // Models that see and hear keep what concerns text apart.
+    // Multimodal models nest these keys under `text_config`.
     let count = |key: &str| {
         let value = json[key].as_u64().or_else(|| json["text_config"][key].as_u64());
         let value = value.and_then(|value| u32::try_from(value).ok());
         value.ok_or_else(|| malformed(&config_path, format!("{key} is missing or not a count")))
     };
     let (vocab_size, context_length) = (count("vocab_size")?, count("max_position_embeddings")?);
-    let generation = read_json_if_there(&path.join("generation_config.json"))?;
-    let bundle = bundle(path, &generation)?;
+    let generation = read_optional_json(&path.join("generation_config.json"))?;
+    let bundle = read_bundle(path, &generation)?;
     let mut eos_ids = eos_ids(&json, &generation);
     if eos_ids.is_empty() {
         eos_ids = self::eos_ids(&json["text_config"], &Value::Null);
     }
-    Ok(Borrowed { bundle, eos_ids, vocab_size, context_length })
+    Ok(ModelMetadata { bundle, eos_ids, vocab_size, context_length })
 }
 
 /// A special token is a string, or an object with its text.
@@ -53,22 +53,23 @@ fn token_text(value: &Value) -> Option<String> {
     value.as_str().or(value["content"].as_str()).map(str::to_owned)
 }
 
-/// Reads the tokenizer and chat template in `path`. `generation` is the parsed `generation_config.json`.
-pub fn bundle(path: &Path, generation: &Value) -> Result<TokenizerBundle, LoadError> {
+/// Reads the tokenizer and chat template in `path`. `generation` is the parsed
+/// `generation_config.json`.
+pub fn read_bundle(path: &Path, generation: &Value) -> Result<TokenizerBundle, LoadError> {
     let tokenizer_json = read(&path.join("tokenizer.json"))?;
     let parsed: Value = serde_json::from_str(&tokenizer_json)
         .map_err(|error| malformed(&path.join("tokenizer.json"), format!("not JSON: {error}")))?;
-    let settings = read_json_if_there(&path.join("tokenizer_config.json"))?;
+    let settings = read_optional_json(&path.join("tokenizer_config.json"))?;
     let template_path = path.join("chat_template.jinja");
     let chat_template =
         if template_path.exists() { Some(read(&template_path)?) } else { chat_template(&settings["chat_template"]) };
     let bos_token = token_text(&settings["bos_token"]);
-    // Where the setting is absent, the tokenizer's own post-processor says whether it puts the token first.
-    let puts_bos = || bos_token.as_ref().is_some_and(|bos| names_token(&parsed["post_processor"], bos));
-    let add_bos = settings["add_bos_token"].as_bool().unwrap_or_else(puts_bos);
+    // Without `add_bos_token`, infer the setting from the post-processor.
+    let prepends_bos = || bos_token.as_ref().is_some_and(|bos| prepends_token(&parsed["post_processor"], bos));
+    let add_bos = settings["add_bos_token"].as_bool().unwrap_or_else(prepends_bos);
     let eos_token = token_text(&settings["eos_token"]);
-    let drawing = Drawing::of(generation);
-    Ok(TokenizerBundle { tokenizer_json, chat_template, bos_token, eos_token, add_bos, drawing })
+    let sampling_defaults = SamplingDefaults::from_generation_config(generation);
+    Ok(TokenizerBundle { tokenizer_json, chat_template, bos_token, eos_token, add_bos, sampling_defaults })
 }
 
 /// One template, or the one named `default` of several.
@@ -80,15 +81,15 @@ fn chat_template(value: &Value) -> Option<String> {
     named["template"].as_str().map(str::to_owned)
 }
 
-/// True when a template of a post-processor (perhaps one of a sequence) puts `token` before a single text.
-fn names_token(processor: &Value, token: &str) -> bool {
+/// Returns whether a post-processor, or one nested in it, prepends `token` to a single input.
+fn prepends_token(processor: &Value, token: &str) -> bool {
     let single = processor["single"].as_array();
-    let own = single.and_then(|parts| parts.first()).is_some_and(|part| part["SpecialToken"]["id"] == token);
+    let direct = single.and_then(|parts| parts.first()).is_some_and(|part| part["SpecialToken"]["id"] == token);
     let nested = processor["processors"].as_array();
-    own || nested.is_some_and(|parts| parts.iter().any(|part| names_token(part, token)))
+    direct || nested.is_some_and(|parts| parts.iter().any(|part| prepends_token(part, token)))
 }
 
-/// All tokens that either file says end an answer: each a number or several.
+/// Returns the union of `eos_token_id` in both files. Each value is an ID or a list of IDs.
 pub fn eos_ids(config: &Value, generation: &Value) -> Vec<TokenId> {
     let mut ids = Vec::new();
     for value in [&config["eos_token_id"], &generation["eos_token_id"]] {

@@ -1,4 +1,5 @@
-//! Reads model metadata and tokenizers from GGUF files and Hugging Face directories, without loading weights.
+//! Reads model metadata and tokenizers from GGUF files and Hugging Face directories, without
+//! loading weights.
 
 pub mod gguf_tokenizer;
 pub mod gguf;
@@ -17,16 +18,16 @@ use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Maps a file into memory.
 #[expect(unsafe_code, reason = "memory mapping has no safe API")]
-pub fn map(path: &Path) -> Result<Mmap, LoadError> {
+pub fn map_file(path: &Path) -> Result<Mmap, LoadError> {
     let io = |source| LoadError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(io)?;
-    // SAFETY: the map is read only; a file that another process truncates meanwhile ends this one with SIGBUS, as
-    // with every program that maps its input.
+    // SAFETY: the mapping is read-only. If another process truncates the file, this process
+    // receives SIGBUS, as with any memory-mapped input.
     unsafe { Mmap::map(&file) }.map_err(io)
 }
 
-/// What an engine borrows of a real model whose weights it does not read.
-pub struct Borrowed {
+/// A model's tokenizer and limits, without its weights.
+pub struct ModelMetadata {
     /// Tokenizer and chat template.
     pub bundle: TokenizerBundle,
     /// End-of-sequence tokens.
@@ -37,27 +38,27 @@ pub struct Borrowed {
     pub context_length: u32,
 }
 
-/// The tokenizer of a model of any architecture, which another engine computes: weights are not looked at.
-pub fn voice_from(path: &Path) -> Result<Borrowed, LoadError> {
+/// Reads the metadata of a model of any architecture.
+pub fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     if path.is_dir() {
-        return huggingface::voice(path);
+        return huggingface::read_metadata(path);
     }
     let malformed = |reason| LoadError::Malformed { path: path.to_owned(), reason };
-    let file = Gguf::parse(&map(path)?).map_err(malformed)?;
-    let GgufTokenizer { bundle, eos_ids, vocab } = GgufTokenizer::build(&file).map_err(malformed)?;
+    let file = Gguf::parse(&map_file(path)?).map_err(malformed)?;
+    let GgufTokenizer { bundle, eos_ids, vocab_size } = GgufTokenizer::build(&file).map_err(malformed)?;
     let key = format!("{}.context_length", file.architecture());
     let context = file.unsigned(&key).ok_or_else(|| malformed(format!("metadata {key:?} is missing")))?;
     let (vocab_size, context_length) =
-        (u32::try_from(vocab).unwrap_or(u32::MAX), u32::try_from(context).unwrap_or(u32::MAX));
-    Ok(Borrowed { bundle, eos_ids, vocab_size, context_length })
+        (u32::try_from(vocab_size).unwrap_or(u32::MAX), u32::try_from(context).unwrap_or(u32::MAX));
+    Ok(ModelMetadata { bundle, eos_ids, vocab_size, context_length })
 }
 
-/// The name a folder or file suggests: on the hub, or a file's stem without the suffix that tells the quantization.
-pub fn suggested_name(path: &Path) -> Result<ModelId, LoadError> {
-    if let Some(id) = repo_of(path).and_then(|repo| ModelId::new(&repo).ok()) {
+/// Derives a model name: the Hub repository, or the file stem without its quantization suffix.
+pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
+    if let Some(id) = repo_from_snapshot(path).and_then(|repo| ModelId::new(&repo).ok()) {
         return Ok(id);
     }
-    // `.` has a name only once it is resolved; a link keeps its own, it may point at a hash.
+    // Resolve paths like `.`, but not symlinks, whose target may be named by a hash.
     let resolved = if path.file_name().is_none() { path.canonicalize().ok() } else { None };
     let full = resolved.unwrap_or_else(|| path.to_owned());
     let part = if full.is_dir() { full.file_name() } else { full.file_stem() };
@@ -72,13 +73,13 @@ pub fn suggested_name(path: &Path) -> Result<ModelId, LoadError> {
         Some((name, suffix)) if is_quantization(suffix) && !name.is_empty() => name,
         _ => &stem,
     };
-    ModelId::new(name).map_err(|error| LoadError::Options(format!("{error}; give the model a name")))
+    ModelId::new(name).map_err(|error| LoadError::Options(format!("{error}; set a served model name")))
 }
 
-/// `ORG/NAME` of the model whose files are in `snapshot`, when that lies in the Hugging Face Hub cache.
+/// Returns `ORG/NAME` if `snapshot` is in the Hugging Face Hub cache.
 #[must_use]
-pub fn repo_of(snapshot: &Path) -> Option<String> {
-    let snapshots = snapshot.parent().filter(|folder| folder.ends_with("snapshots"))?;
+pub fn repo_from_snapshot(snapshot: &Path) -> Option<String> {
+    let snapshots = snapshot.parent().filter(|dir| dir.ends_with("snapshots"))?;
     let name = snapshots.parent()?.file_name()?.to_str()?.strip_prefix("models--")?;
     Some(name.replacen("--", "/", 1))
 }
@@ -90,7 +91,7 @@ mod tests {
     #[test]
     fn repo_is_derived_from_snapshot_path() {
         let snapshot = Path::new("cache/models--org--name/snapshots/0123");
-        assert_eq!(repo_of(snapshot).as_deref(), Some("org/name"));
-        assert_eq!(repo_of(Path::new("cache")), None);
+        assert_eq!(repo_from_snapshot(snapshot).as_deref(), Some("org/name"));
+        assert_eq!(repo_from_snapshot(Path::new("cache")), None);
     }
 }

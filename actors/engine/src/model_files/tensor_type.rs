@@ -19,10 +19,10 @@ pub enum TensorType {
 }
 
 impl TensorType {
-    /// For messages.
+    /// Supported type names, for error messages.
     pub const NAMES: &'static str = "F32, F16, BF16, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q4_K, Q5_K or Q6_K";
 
-    /// The type with this code in a GGUF file.
+    /// Converts a GGUF type code.
     pub fn from_gguf(code: u32) -> Option<Self> {
         Some(match code {
             0 => Self::F32,
@@ -40,9 +40,9 @@ impl TensorType {
         })
     }
 
-    /// Elements in one unit of storage; a row is a whole number of units.
+    /// Returns the elements per quantization block. A row consists of whole blocks.
     #[inline]
-    pub fn elements(self) -> usize {
+    pub fn block_elements(self) -> usize {
         match self {
             Self::F32 | Self::F16 | Self::Bf16 => 1,
             Self::Q4_0 | Self::Q4_1 | Self::Q5_0 | Self::Q5_1 | Self::Q8_0 => 32,
@@ -50,9 +50,8 @@ impl TensorType {
         }
     }
 
-    /// Bytes of one unit.
     #[inline]
-    fn unit_bytes(self) -> usize {
+    fn block_bytes(self) -> usize {
         match self {
             Self::F32 => 4,
             Self::F16 | Self::Bf16 => 2,
@@ -69,11 +68,11 @@ impl TensorType {
 
     /// Bytes of a row of `cols` elements, `None` when that overflows.
     #[inline]
-    pub fn bytes_for(self, cols: usize) -> Option<usize> {
-        (cols / self.elements()).checked_mul(self.unit_bytes())
+    pub fn row_bytes(self, cols: usize) -> Option<usize> {
+        (cols / self.block_elements()).checked_mul(self.block_bytes())
     }
 
-    /// True for types kept at 4 bits.
+    /// Returns true for 4-bit quantizations.
     #[inline]
     pub fn is_four_bit(self) -> bool {
         matches!(self, Self::Q4_0 | Self::Q4_1 | Self::Q4K)

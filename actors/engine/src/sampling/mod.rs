@@ -1,9 +1,8 @@
-//! From logits to the next token.
+//! Samples the next token from logits.
 //!
-//! Called by the engine once for each sequence that gets a token. Steps, in this order: repetition, presence and
-//! frequency penalties, logit bias, stop tokens and what the guide bars masked, temperature, top-k, top-p, min-p, draw.
-//! Log-probabilities are of the logits as they came. Never: reads a clock or a random source: the draw at a position is a
-//! function of seed and position alone. Bounds: scratch memory of a few numbers for each vocabulary entry, kept and reused.
+//! The order is: repetition, presence and frequency penalties; logit bias; stop token and grammar
+//! masks; temperature; top-k; top-p; min-p. Log probabilities use the raw logits. Randomness
+//! depends only on the seed and token position.
 
 mod state;
 mod rng;
@@ -15,43 +14,44 @@ mod tests;
 
 use thiserror::Error;
 
-pub use state::Chooser;
+pub use state::SamplingState;
 pub use rng::uniform;
 
 use filter::Scratch;
 use starling_protocol::sampling::SampledToken;
 
-/// Logits that name no token: one is not a number or infinitely high, or all are infinitely low.
+/// The logits contain NaN or +∞, or are all -∞.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("logits are not finite")]
-pub struct NotFinite;
+pub struct NonFiniteLogits;
 
-/// Chooses tokens; holds scratch memory and nothing else.
+/// Token sampler. Its only state is reusable scratch memory.
 #[derive(Debug, Default)]
 pub struct Sampler {
     scratch: Scratch,
 }
 
 impl Sampler {
-    /// The next token for the position after the sequence's last one. `logits` has one entry per vocabulary entry.
+    /// Samples the token at `position` from vocabulary-sized `logits`.
     ///
-    /// The caller has `chooser` [look](Chooser::look) before, and tells it with [`Chooser::accept`] when it takes the token.
-    pub fn choose(&mut self, logits: &[f32], chooser: &Chooser, position: u64) -> Result<SampledToken, NotFinite> {
-        let params = chooser.params();
-        let greedy = params.temperature.is_nan() || params.temperature < filter::TEMPERATURE_MIN;
-        let raw_max = math::finite_max(logits).ok_or(NotFinite)?;
-        let id = if chooser.changes_logits() {
-            let changed = self.scratch.copy(logits);
-            chooser.apply(changed);
-            let max = math::finite_max(changed).ok_or(NotFinite)?;
-            if greedy { math::first_at(changed, max) } else { self.scratch.draw_changed(params, max, position) }
+    /// Call [`SamplingState::update_mask`] before sampling and [`SamplingState::accept`]
+    /// afterwards.
+    pub fn sample(&mut self, logits: &[f32], state: &SamplingState, position: u64) -> Result<SampledToken, NonFiniteLogits> {
+        let params = state.params();
+        let greedy = params.temperature.is_nan() || params.temperature < filter::MIN_TEMPERATURE;
+        let raw_max = math::finite_max(logits).ok_or(NonFiniteLogits)?;
+        let id = if state.changes_logits() {
+            let processed = self.scratch.copy_logits(logits);
+            state.apply(processed);
+            let max = math::finite_max(processed).ok_or(NonFiniteLogits)?;
+            if greedy { math::index_of(processed, max) } else { self.scratch.sample_processed(params, max, position) }
         } else if greedy {
-            math::first_at(logits, raw_max)
+            math::index_of(logits, raw_max)
         } else {
-            self.scratch.draw(logits, params, raw_max, position)
+            self.scratch.sample(logits, params, raw_max, position)
         };
-        let Some(wanted) = chooser.logprobs() else { return Ok(SampledToken { id, logprob: None, top: Vec::new() }) };
-        let (logprob, top) = logprobs::of(logits, raw_max, id, wanted);
+        let Some(num_logprobs) = state.logprobs() else { return Ok(SampledToken { id, logprob: None, top: Vec::new() }) };
+        let (logprob, top) = logprobs::compute(logits, raw_max, id, num_logprobs);
         Ok(SampledToken { id, logprob: Some(logprob), top })
     }
 }

@@ -1,126 +1,122 @@
-//! How one sequence chooses: its parameters and what they need to remember of prompt and answer.
-//!
-//! Called by the engine when a sequence comes, before each choice and with each token it takes. Never: draws.
+//! Per-sequence sampling state: parameters, penalty counts and grammar matcher.
 
 use std::collections::HashMap;
 
 use starling_ids::TokenId;
 
 use crate::interface::SequenceRequest;
-use crate::structured_output::Course;
+use crate::structured_output::GrammarMatcher;
 use starling_protocol::sampling::SamplingParams;
-use starling_protocol::structured_output::GuideError;
+use starling_protocol::structured_output::StructuredOutputError;
 
-/// The state of one sequence's choices.
+/// Sampling parameters and history of one sequence.
 #[derive(Debug, Clone)]
-pub struct Chooser {
+pub struct SamplingState {
     params: SamplingParams,
     logprobs: Option<u8>,
-    tokens_min: u32,
+    min_tokens: u32,
     vocab_size: u32,
-    generated: u32,
-    /// Tokens that would end the sequence.
-    ending: Vec<TokenId>,
-    /// The model's own end tokens, when the sequence is to go on past them.
-    ignored: Vec<TokenId>,
-    /// Tokens of prompt and answer with their count in the answer; empty when no penalty needs it.
-    seen: HashMap<TokenId, u32>,
-    /// Where the answer is in its guide.
-    course: Option<Course>,
+    num_output_tokens: u32,
+    stop_token_ids: Vec<TokenId>,
+    /// The model's EOS tokens if `ignore_eos` is set.
+    ignored_eos_ids: Vec<TokenId>,
+    /// Output occurrences per token, 0 for prompt-only tokens. Empty without penalties.
+    token_counts: HashMap<TokenId, u32>,
+    matcher: Option<GrammarMatcher>,
 }
 
-impl Chooser {
-    /// For a new sequence. `eos_ids` are the model's own end tokens.
+impl SamplingState {
+    /// Creates the state for `request`, replaying any resumed output.
     #[must_use]
     pub fn new(request: &SequenceRequest, eos_ids: &[TokenId], vocab_size: u32) -> Self {
-        let mut ending = request.stop.token_ids.clone();
-        let mut ignored = Vec::new();
-        let eos = if request.stop.ignore_eos { &mut ignored } else { &mut ending };
+        let mut stop_token_ids = request.stop.token_ids.clone();
+        let mut ignored_eos_ids = Vec::new();
+        let eos = if request.stop.ignore_eos { &mut ignored_eos_ids } else { &mut stop_token_ids };
         eos.extend_from_slice(eos_ids);
-        let mut chooser = Self {
+        let mut state = Self {
             params: request.sampling.clone(),
             logprobs: request.logprobs,
-            tokens_min: request.stop.tokens_min,
+            min_tokens: request.stop.min_tokens,
             vocab_size,
-            generated: 0,
-            ending,
-            ignored,
-            seen: HashMap::new(),
-            course: None,
+            num_output_tokens: 0,
+            stop_token_ids,
+            ignored_eos_ids,
+            token_counts: HashMap::new(),
+            matcher: None,
         };
-        let (prompt, said) = request.prompt.split_at(request.prompt.len().saturating_sub(request.answered as usize));
-        if chooser.repeats() {
-            chooser.seen = prompt.iter().map(|token| (*token, 0)).collect();
+        let (prompt, output) = request.prompt.split_at(request.prompt.len().saturating_sub(request.resumed_tokens as usize));
+        if state.has_repetition_penalty() {
+            state.token_counts = prompt.iter().map(|token| (*token, 0)).collect();
         }
-        said.iter().for_each(|token| chooser.accept(*token));
-        chooser
+        output.iter().for_each(|token| state.accept(*token));
+        state
     }
 
-    /// The same with a guide that the answer so far has followed.
+    /// Attaches a grammar matcher that has already consumed the resumed output.
     #[must_use]
-    pub fn guided(self, course: Course) -> Self {
-        Self { course: Some(course), ..self }
+    pub fn with_matcher(self, matcher: GrammarMatcher) -> Self {
+        Self { matcher: Some(matcher), ..self }
     }
 
-    /// Finds out what its guide allows next. Wanted before each choice.
+    /// Computes the grammar mask for the next token. Must be called before each sample.
     ///
     /// # Errors
-    /// As [`Course::look`].
-    pub fn look(&mut self) -> Result<(), GuideError> {
-        let early = self.generated < self.tokens_min;
-        let Some(course) = &mut self.course else { return Ok(()) };
-        if !early {
-            return course.look(&self.ignored);
+    /// Same as [`GrammarMatcher::update_mask`].
+    pub fn update_mask(&mut self) -> Result<(), StructuredOutputError> {
+        let below_min_tokens = self.num_output_tokens < self.min_tokens;
+        let Some(matcher) = &mut self.matcher else { return Ok(()) };
+        if !below_min_tokens {
+            return matcher.update_mask(&self.ignored_eos_ids);
         }
-        course.look(&[self.ending.as_slice(), &self.ignored].concat())
+        matcher.update_mask(&[self.stop_token_ids.as_slice(), &self.ignored_eos_ids].concat())
     }
 
-    /// Its parameters.
+    /// Returns the request's sampling parameters.
     #[must_use]
     pub fn params(&self) -> &SamplingParams {
         &self.params
     }
 
-    /// How many of the likeliest tokens to report, when log-probabilities are wanted.
+    /// Returns the number of top log probabilities to report, if requested.
     #[must_use]
     pub fn logprobs(&self) -> Option<u8> {
         self.logprobs
     }
 
-    /// Takes note of the token that was chosen.
+    /// Records a sampled token.
     pub fn accept(&mut self, token: TokenId) {
-        self.generated += 1;
-        if self.repeats() || self.counts() {
-            *self.seen.entry(token).or_insert(0) += 1;
+        self.num_output_tokens += 1;
+        if self.has_repetition_penalty() || self.has_count_penalty() {
+            *self.token_counts.entry(token).or_insert(0) += 1;
         }
-        self.course.iter_mut().for_each(|course| course.accept(token));
+        self.matcher.iter_mut().for_each(|matcher| matcher.accept(token));
     }
 
-    /// The first token from `token` on that may be chosen now; for backends that name a token instead of logits.
+    /// Returns `token` or an allowed substitute, for backends that return tokens instead of logits.
     #[must_use]
     pub fn nearest_allowed(&self, token: TokenId) -> TokenId {
-        if let Some(course) = &self.course {
-            return course.plain(token);
+        if let Some(matcher) = &self.matcher {
+            return matcher.simulate_token(token);
         }
         let vocab = self.vocab_size.max(1);
         let mut candidates = (0..vocab).map(|step| token.wrapping_add(step) % vocab);
-        candidates.find(|id| !self.masks(*id)).unwrap_or(token)
+        candidates.find(|id| !self.is_masked(*id)).unwrap_or(token)
     }
 
-    /// True when [`Chooser::apply`] would change anything.
+    /// Returns whether [`Self::apply`] would modify the logits.
     pub(super) fn changes_logits(&self) -> bool {
-        self.masking()
-            || self.course.is_some()
+        self.masks_stop_tokens()
+            || self.matcher.is_some()
             || !self.params.logit_bias.is_empty()
-            || ((self.repeats() || self.counts()) && !self.seen.is_empty())
+            || ((self.has_repetition_penalty() || self.has_count_penalty()) && !self.token_counts.is_empty())
     }
 
-    /// Penalties, bias, masks.
+    /// Applies penalties, logit bias and masks.
     pub(super) fn apply(&self, logits: &mut [f32]) {
         let params = &self.params;
-        for (token, count) in &self.seen {
+        for (token, count) in &self.token_counts {
             let Some(logit) = logits.get_mut(*token as usize) else { continue };
-            if self.repeats() {
+            if self.has_repetition_penalty() {
                 *logit =
                     if *logit > 0.0 { *logit / params.repetition_penalty } else { *logit * params.repetition_penalty };
             }
@@ -133,10 +129,10 @@ impl Chooser {
                 *logit += bias;
             }
         }
-        if let Some(course) = &self.course {
-            course.apply(logits);
-        } else if self.masking() {
-            for token in &self.ending {
+        if let Some(matcher) = &self.matcher {
+            matcher.apply(logits);
+        } else if self.masks_stop_tokens() {
+            for token in &self.stop_token_ids {
                 if let Some(logit) = logits.get_mut(*token as usize) {
                     *logit = f32::NEG_INFINITY;
                 }
@@ -144,19 +140,19 @@ impl Chooser {
         }
     }
 
-    fn repeats(&self) -> bool {
+    fn has_repetition_penalty(&self) -> bool {
         self.params.repetition_penalty != 1.0
     }
 
-    fn counts(&self) -> bool {
+    fn has_count_penalty(&self) -> bool {
         self.params.presence_penalty != 0.0 || self.params.frequency_penalty != 0.0
     }
 
-    fn masking(&self) -> bool {
-        self.generated < self.tokens_min && !self.ending.is_empty()
+    fn masks_stop_tokens(&self) -> bool {
+        self.num_output_tokens < self.min_tokens && !self.stop_token_ids.is_empty()
     }
 
-    fn masks(&self, token: TokenId) -> bool {
-        self.masking() && self.ending.contains(&token)
+    fn is_masked(&self, token: TokenId) -> bool {
+        self.masks_stop_tokens() && self.stop_token_ids.contains(&token)
     }
 }

@@ -1,130 +1,132 @@
-//! From the queue into the batch: prefix match, room, and waiting for a twin.
+//! Admits waiting sequences to the running batch.
 //!
-//! Called by the planner at the end of a plan. Never: preempts for a newcomer, computes a block twice at once.
+//! Admission never preempts. A sequence whose next prefix block is being computed by another
+//! sequence waits and reuses that block.
 
 use starling_kv::pool::BlockSlot;
 use starling_kv::pool::BlockState;
 
-use super::Below;
-use super::Plan;
+use super::OffloadLookup;
+use super::SchedulerOutput;
 use super::Scheduler;
-use super::sequence::Rank;
+use super::sequence::PriorityKey;
 use super::sequence::Sequence;
 
-/// What became of one that waits.
+/// Result of trying to admit a sequence.
 #[derive(Debug, PartialEq, Eq)]
 enum Admission {
-    /// It runs now.
     Admitted,
-    /// It has its blocks and waits for some of them to come from a lower tier.
-    Fetches,
-    /// A running sequence fills the block it needs next; others may pass.
-    TwinFills,
-    /// The pool has no room for it; others do not pass, or it would wait for ever.
-    NoRoom,
+    /// Admitted, but waiting for blocks from an offload tier.
+    Fetching,
+    /// Another sequence is filling the next prefix block. Later sequences may skip ahead.
+    PrefixInFlight,
+    /// Too few free blocks. Later sequences must wait too, to prevent starvation.
+    NoCapacity,
 }
 
 impl Scheduler {
-    /// Admits in rank order while the step has room.
-    pub(super) fn admit(&mut self, plan: &mut Plan, below: &mut dyn Below) {
-        let slots = (self.limits.sequences_max as usize).saturating_sub(self.active());
-        if slots == 0 || plan.budget == 0 || self.waiting.is_empty() {
+    /// Admits sequences in priority order while batch slots and token budget remain.
+    pub(super) fn schedule_waiting(&mut self, output: &mut SchedulerOutput, offload: &mut dyn OffloadLookup) {
+        let free_batch_slots = (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
+        if free_batch_slots == 0 || output.token_budget == 0 || self.waiting.is_empty() {
             return;
         }
-        let queue: Vec<Rank> = self.waiting.iter().copied().collect();
+        let queue: Vec<PriorityKey> = self.waiting.iter().copied().collect();
         let mut admitted = 0;
-        for rank in queue {
-            if admitted == slots || plan.budget == 0 {
+        for key in queue {
+            if admitted == free_batch_slots || output.token_budget == 0 {
                 break;
             }
-            match self.try_admit(rank, plan, below) {
+            match self.try_admit(key, output, offload) {
                 Admission::Admitted => admitted += 1,
-                Admission::Fetches => {
+                Admission::Fetching => {
                     admitted += 1;
                     continue;
                 }
-                Admission::TwinFills => continue,
-                Admission::NoRoom => break,
+                Admission::PrefixInFlight => continue,
+                Admission::NoCapacity => break,
             }
-            self.plan_one(rank, plan);
+            self.schedule_sequence(key, output);
         }
     }
 
-    fn try_admit(&mut self, rank: Rank, plan: &mut Plan, below: &mut dyn Below) -> Admission {
-        let Some(sequence) = self.sequences.get(&rank.id) else { return Admission::NoRoom };
-        if sequence.waits_for.is_some_and(|hash| self.claims.contains_key(&hash)) {
-            return Admission::TwinFills;
+    fn try_admit(&mut self, key: PriorityKey, output: &mut SchedulerOutput, offload: &mut dyn OffloadLookup) -> Admission {
+        let Some(sequence) = self.sequences.get(&key.id) else { return Admission::NoCapacity };
+        if sequence.blocked_on.is_some_and(|hash| self.inflight_blocks.contains_key(&hash)) {
+            return Admission::PrefixInFlight;
         }
         if !sequence.blocks().is_empty() {
-            // It came from another engine with its blocks.
-            if self.active() > 0 && !self.fits(sequence, &[]) {
-                return Admission::NoRoom;
+            // A migrated sequence already holds its blocks.
+            if self.num_active() > 0 && !self.can_allocate(sequence, &[]) {
+                return Admission::NoCapacity;
             }
-            self.resume(rank);
+            self.resume(key);
             return Admission::Admitted;
         }
-        let matched = self.matchable(sequence);
-        let next = sequence.hashes().get(matched.len()).filter(|_| matched.len() < matchable_blocks(sequence, self));
-        let twin = next.copied().filter(|hash| self.claims.contains_key(hash));
-        let fits = self.active() == 0 || self.fits(sequence, &matched);
-        let Some(sequence) = self.sequences.get_mut(&rank.id) else { return Admission::NoRoom };
-        sequence.expect_cached(matched.len());
-        sequence.waits_for = twin;
-        if twin.is_some() {
-            return Admission::TwinFills;
+        let matched = self.find_cached_blocks(sequence);
+        let next = sequence.hashes().get(matched.len()).filter(|_| matched.len() < max_cache_hit_blocks(sequence, self));
+        let inflight_hash = next.copied().filter(|hash| self.inflight_blocks.contains_key(hash));
+        let fits = self.num_active() == 0 || self.can_allocate(sequence, &matched);
+        let Some(sequence) = self.sequences.get_mut(&key.id) else { return Admission::NoCapacity };
+        sequence.set_expected_cache_hit(matched.len());
+        sequence.blocked_on = inflight_hash;
+        if inflight_hash.is_some() {
+            return Admission::PrefixInFlight;
         }
         if !fits {
-            return Admission::NoRoom;
+            return Admission::NoCapacity;
         }
-        self.take(rank, matched);
-        if self.fetch(rank, plan, below) { Admission::Fetches } else { Admission::Admitted }
+        self.start_running(key, matched);
+        if self.try_start_fetch(key, output, offload) { Admission::Fetching } else { Admission::Admitted }
     }
 
-    /// Pins what is cached, claims what it will fill.
-    fn take(&mut self, rank: Rank, matched: Vec<BlockSlot>) {
-        let Some(sequence) = self.sequences.get_mut(&rank.id) else { return };
+    /// Pins the cached prefix and marks the remaining full blocks as in flight.
+    fn start_running(&mut self, key: PriorityKey, matched: Vec<BlockSlot>) {
+        let Some(sequence) = self.sequences.get_mut(&key.id) else { return };
         matched.iter().for_each(|slot| self.pool.pin(*slot));
-        let cached = matched.len() * self.pool.block_tokens();
-        (sequence.computed, sequence.published) = (cached, matched.len());
-        if sequence.matched.is_none() {
-            sequence.matched = Some(matched.len());
-            self.totals.cached += cached as u64;
+        let cached = matched.len() * self.pool.block_size();
+        (sequence.num_computed_tokens, sequence.num_cached_blocks) = (cached, matched.len());
+        if sequence.cache_hit_blocks.is_none() {
+            sequence.cache_hit_blocks = Some(matched.len());
+            self.stats.cached += cached as u64;
         }
         sequence.blocks = matched;
-        if !sequence.private {
-            for hash in sequence.unpublished() {
-                self.claims.entry(*hash).or_insert(rank.id);
+        if !sequence.skip_caching {
+            for hash in sequence.uncached_hashes() {
+                self.inflight_blocks.entry(*hash).or_insert(key.id);
             }
         }
-        self.waiting.remove(&rank);
-        self.running.insert(rank);
+        self.waiting.remove(&key);
+        self.running.insert(key);
     }
 
-    /// The cached blocks it may start from. Never all of it: the last token is always computed, for its logits.
-    pub(super) fn matchable(&self, sequence: &Sequence) -> Vec<BlockSlot> {
-        if sequence.private {
+    /// Returns the longest cached prefix, excluding the last token, which must be computed to
+    /// obtain logits.
+    pub(super) fn find_cached_blocks(&self, sequence: &Sequence) -> Vec<BlockSlot> {
+        if sequence.skip_caching {
             return Vec::new();
         }
-        let blocks = matchable_blocks(sequence, self).min(sequence.hashes().len());
+        let blocks = max_cache_hit_blocks(sequence, self).min(sequence.hashes().len());
         self.pool.match_prefix(&sequence.hashes()[..blocks], sequence.tokens())
     }
 
-    /// Room for all its tokens and one more, beside what the running ones still need and a small reserve.
-    fn fits(&self, sequence: &Sequence, matched: &[BlockSlot]) -> bool {
-        let idle = matched.iter().filter(|slot| self.pool.state(**slot) == BlockState::Ready).count();
-        let needed = sequence.growth().saturating_sub(matched.len());
-        let promised: usize = self
+    /// Returns whether the sequence and one more token fit, after the needs of active sequences and
+    /// a 1% watermark.
+    fn can_allocate(&self, sequence: &Sequence, matched: &[BlockSlot]) -> bool {
+        let evictable_hits = matched.iter().filter(|slot| self.pool.state(**slot) == BlockState::Ready).count();
+        let needed = sequence.num_blocks_needed().saturating_sub(matched.len());
+        let outstanding: usize = self
             .running
             .iter()
             .chain(self.fetching.keys())
-            .filter_map(|rank| self.sequences.get(&rank.id))
-            .map(Sequence::growth)
+            .filter_map(|key| self.sequences.get(&key.id))
+            .map(Sequence::num_blocks_needed)
             .sum();
-        let reserve = self.limits.kv_blocks as usize / 100;
-        needed + idle + promised + reserve <= self.pool.available() as usize
+        let watermark = self.limits.kv_blocks as usize / 100;
+        needed + evictable_hits + outstanding + watermark <= self.pool.available() as usize
     }
 }
 
-pub(super) fn matchable_blocks(sequence: &Sequence, scheduler: &Scheduler) -> usize {
-    sequence.tokens().len().saturating_sub(1) / scheduler.pool.block_tokens()
+pub(super) fn max_cache_hit_blocks(sequence: &Sequence, scheduler: &Scheduler) -> usize {
+    sequence.tokens().len().saturating_sub(1) / scheduler.pool.block_size()
 }

@@ -1,129 +1,129 @@
-//! What a computed step changes: positions, known blocks, new tokens, ends.
+//! Applies a step's results: advances sequences, caches full blocks and checks stop conditions.
 //!
-//! Called once after each computation, with one outcome for each item that wanted logits, in item order.
-//! Never: makes a block known before it is computed, or keeps one of a sequence that failed.
+//! Blocks are cached only after they are computed. A failed sequence's blocks are discarded.
 
 use starling_ids::TokenId;
 use starling_kv::pool::BlockKey;
-use starling_kv::pool::Filled;
+use starling_kv::pool::CommitOutcome;
 
-use super::Plan;
-use super::PlanItem;
+use super::SchedulerOutput;
+use super::ScheduledChunk;
 use super::Scheduler;
 use super::Sequence;
 use crate::interface::SequenceId;
 use starling_protocol::sampling::FinishReason;
 
-/// What became of an item's logits.
+/// Result of sampling for one scheduled chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// The chosen token.
+pub enum SampleOutcome {
+    /// The sampled token.
     Token(TokenId),
-    /// No token could be chosen; the sequence ends with an error.
+    /// Sampling failed, which finishes the sequence with an error.
     Failed,
 }
 
-/// What the step did for one sequence that got a token or ended.
+/// Update for a sequence that produced a token or finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Advance {
-    /// Whose.
+pub struct SequenceUpdate {
+    /// The updated sequence.
     pub id: SequenceId,
-    /// Its number in order of arrival.
+    /// Position in submission order.
     pub arrival: u64,
     /// Prompt tokens taken from the cache, once per sequence.
     pub cached_tokens: Option<u32>,
-    /// Set on the last one.
+    /// Set on the sequence's final update.
     pub finish: Option<FinishReason>,
 }
 
 impl Scheduler {
-    /// Takes the results of a plan. The advances are those of the items that wanted logits, in item order.
-    pub fn commit(&mut self, plan: &Plan, outcomes: &[Outcome]) -> Vec<Advance> {
+    /// Applies the results of a step. `outcomes` and the returned updates have one entry per item
+    /// that needs logits, in item order.
+    pub fn update_from_output(&mut self, scheduled: &SchedulerOutput, outcomes: &[SampleOutcome]) -> Vec<SequenceUpdate> {
         let mut outcomes = outcomes.iter().copied();
-        let mut advances = Vec::with_capacity(plan.items.len());
-        for item in &plan.items {
-            // A missing outcome is a fault of the computation, not a reason to wait.
-            let outcome = item.wants_logits.then(|| outcomes.next().unwrap_or(Outcome::Failed));
-            advances.extend(self.commit_item(item, outcome));
+        let mut updates = Vec::with_capacity(scheduled.items.len());
+        for item in &scheduled.items {
+            // A missing outcome fails the sequence instead of stalling it.
+            let outcome = item.needs_logits.then(|| outcomes.next().unwrap_or(SampleOutcome::Failed));
+            updates.extend(self.update_sequence(item, outcome));
         }
-        advances
+        updates
     }
 
-    fn commit_item(&mut self, item: &PlanItem, outcome: Option<Outcome>) -> Option<Advance> {
+    fn update_sequence(&mut self, item: &ScheduledChunk, outcome: Option<SampleOutcome>) -> Option<SequenceUpdate> {
         let mut sequence = self.sequences.remove(&item.id)?;
-        sequence.computed = item.start + item.count;
-        self.totals.prefilled += sequence.prompt_len().min(sequence.computed).saturating_sub(item.start) as u64;
-        if outcome != Some(Outcome::Failed) {
-            self.publish(&mut sequence);
+        sequence.num_computed_tokens = item.start + item.num_tokens;
+        self.stats.prefilled += sequence.prompt_len().min(sequence.num_computed_tokens).saturating_sub(item.start) as u64;
+        if outcome != Some(SampleOutcome::Failed) {
+            self.cache_full_blocks(&mut sequence);
         }
         let finish = match outcome {
             None => {
                 self.sequences.insert(item.id, sequence);
                 return None;
             }
-            Some(Outcome::Failed) => Some(FinishReason::Error),
-            Some(Outcome::Token(token)) => {
+            Some(SampleOutcome::Failed) => Some(FinishReason::Error),
+            Some(SampleOutcome::Token(token)) => {
                 sequence.push(token);
-                self.totals.generated += 1;
-                self.finish_after(&sequence, token)
+                self.stats.generated += 1;
+                self.check_stop(&sequence, token)
             }
         };
-        let cached = sequence.matched.unwrap_or(0) * self.pool.block_tokens() + sequence.carried;
-        if sequence.unreported && sequence.answered > 0 {
-            self.totals.recomputed += (sequence.prompt_len() - 1).saturating_sub(cached) as u64;
+        let cached = sequence.cache_hit_blocks.unwrap_or(0) * self.pool.block_size() + sequence.partial_block_tokens;
+        if sequence.cache_hit_unreported && sequence.resumed_tokens > 0 {
+            self.stats.recomputed += (sequence.prompt_len() - 1).saturating_sub(cached) as u64;
         }
-        let advance = Advance {
+        let update = SequenceUpdate {
             id: item.id,
-            arrival: sequence.rank().arrival,
-            cached_tokens: std::mem::take(&mut sequence.unreported).then_some(cached as u32),
+            arrival: sequence.key().arrival,
+            cached_tokens: std::mem::take(&mut sequence.cache_hit_unreported).then_some(cached as u32),
             finish,
         };
         match finish {
             None => {
                 self.sequences.insert(item.id, sequence);
             }
-            Some(reason) => self.retire(&sequence, reason),
+            Some(reason) => self.free_sequence(&sequence, reason),
         }
-        Some(advance)
+        Some(update)
     }
 
-    /// Makes its newly full blocks known, its own or those of a twin with the same content.
-    pub(super) fn publish(&mut self, sequence: &mut Sequence) {
-        while !sequence.private && (sequence.published + 1) * self.pool.block_tokens() <= sequence.computed {
-            let index = sequence.published;
+    /// Adds newly filled blocks to the prefix cache, deduplicating against identical cached blocks.
+    pub(super) fn cache_full_blocks(&mut self, sequence: &mut Sequence) {
+        while !sequence.skip_caching && (sequence.num_cached_blocks + 1) * self.pool.block_size() <= sequence.num_computed_tokens {
+            let index = sequence.num_cached_blocks;
             let Some(hash) = sequence.hashes().get(index).copied() else { break };
-            let parent = index.checked_sub(1).and_then(|before| sequence.blocks.get(before)).copied();
-            let key = BlockKey { hash, parent, tokens: sequence.block(index) };
-            match self.pool.fill(sequence.blocks[index], key) {
-                Filled::Stored => {}
-                Filled::Shared(other) => sequence.blocks[index] = other,
-                Filled::Private => {
-                    self.drop_claims(sequence);
-                    sequence.private = true;
+            let parent = index.checked_sub(1).and_then(|previous| sequence.blocks.get(previous)).copied();
+            let key = BlockKey { hash, parent, tokens: sequence.tokens_in_block(index) };
+            match self.pool.commit(sequence.blocks[index], key) {
+                CommitOutcome::Stored => {}
+                CommitOutcome::Shared(other) => sequence.blocks[index] = other,
+                CommitOutcome::Private => {
+                    self.clear_inflight_blocks(sequence);
+                    sequence.skip_caching = true;
                     break;
                 }
             }
-            sequence.published += 1;
-            if self.claims.get(&hash) == Some(&sequence.id()) {
-                self.claims.remove(&hash);
+            sequence.num_cached_blocks += 1;
+            if self.inflight_blocks.get(&hash) == Some(&sequence.id()) {
+                self.inflight_blocks.remove(&hash);
             }
         }
     }
 
-    fn finish_after(&self, sequence: &Sequence, token: TokenId) -> Option<FinishReason> {
+    fn check_stop(&self, sequence: &Sequence, token: TokenId) -> Option<FinishReason> {
         let stop = &sequence.stop;
-        let ends = stop.token_ids.contains(&token) || (!stop.ignore_eos && self.eos_ids.contains(&token));
-        if ends && sequence.generated() > stop.tokens_min as usize {
+        let is_stop_token = stop.token_ids.contains(&token) || (!stop.ignore_eos && self.eos_ids.contains(&token));
+        if is_stop_token && sequence.num_output_tokens() > stop.min_tokens as usize {
             return Some(FinishReason::Stop);
         }
-        let full = sequence.tokens().len() >= self.length_max();
-        (full || sequence.generated() >= stop.tokens_max as usize).then_some(FinishReason::Length)
+        let at_max_len = sequence.tokens().len() >= self.max_model_len();
+        (at_max_len || sequence.num_output_tokens() >= stop.max_tokens as usize).then_some(FinishReason::Length)
     }
 
-    /// The end: blocks back, full ones kept for reuse unless it failed.
-    fn retire(&mut self, sequence: &Sequence, reason: FinishReason) {
-        self.running.remove(&sequence.rank());
-        self.drop_claims(sequence);
+    /// Releases a finished sequence's blocks. Full blocks stay cached unless the sequence failed.
+    fn free_sequence(&mut self, sequence: &Sequence, reason: FinishReason) {
+        self.running.remove(&sequence.key());
+        self.clear_inflight_blocks(sequence);
         match reason {
             FinishReason::Error => self.pool.discard_all(sequence.blocks()),
             _ => self.pool.release_all(sequence.blocks()),

@@ -1,18 +1,20 @@
-//! A live sequence that leaves this engine for another one, or comes from one, with its blocks.
+//! Live migration of sequences and their KV blocks between engines.
 //!
-//! Called by the engine between steps. A sequence that leaves keeps computing while its full blocks are lent; the hand-over
-//! ends it here and passes the rest of its blocks, the partly filled one too, to whoever sends them. One that comes runs at
-//! once with what came, or waits in line with it when the batch is full, until a running one has no other block left. Never: keeps a block of a sequence that has left, or
-//! computes on what did not come. Bounds: what is lent is the sequence's own, so it takes no block from others while that lives;
-//! it counts among the guests, of which others get fewer meanwhile.
+//! The source keeps decoding while its full blocks are pinned and copied. At cutover it removes the
+//! sequence and yields the remaining blocks, including the partial one. The target resumes
+//! immediately, or queues the sequence with its blocks if the batch is full. Running sequences can
+//! reclaim those blocks.
+//!
+//! Migration pins count toward the transfer block limit but are not capped by it, because the
+//! sequence already holds the blocks.
 
-use crate::interface::Carried;
-use crate::interface::HandedOver;
+use crate::interface::IncomingBlocks;
+use crate::interface::MigratedSequence;
 use starling_kv::pool::BlockSlot;
 
 use super::Scheduler;
 use super::Sequence;
-use super::sequence::Rank;
+use super::sequence::PriorityKey;
 use crate::interface::SequenceId;
 use crate::interface::SequenceRequest;
 use crate::error::SubmitError;
@@ -20,122 +22,121 @@ use crate::error::SubmitError;
 
 
 impl Scheduler {
-    /// Pins the full blocks of a live sequence after its first `from`, which the same borrower has pinned already.
-    /// `None` when it is not known.
-    pub fn lend_live(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {
+    /// Pins a sequence's full blocks, skipping the first `from`, which the caller has already
+    /// pinned. Returns `None` if the sequence is unknown.
+    pub fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockSlot>> {
         let sequence = self.sequences.get(&id)?;
-        let full = sequence.blocks.get(from..sequence.published).unwrap_or_default();
+        let full = sequence.blocks.get(from..sequence.num_cached_blocks).unwrap_or_default();
         let slots = full.to_vec();
         slots.iter().for_each(|slot| self.pool.pin(*slot));
-        self.guests += slots.len();
+        self.num_transfer_blocks += slots.len();
         Some(slots)
     }
 
-    /// Ends a live sequence here. `None` when it is not known; then it has ended.
-    pub fn hand_over(&mut self, id: SequenceId, from: usize) -> Option<HandedOver> {
+    /// Removes a sequence for migration. Returns `None` if it has already finished.
+    pub fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
         let mut sequence = self.sequences.remove(&id)?;
-        let rank = sequence.rank();
-        self.waiting.remove(&rank);
-        self.running.remove(&rank);
-        self.abandon(rank);
-        self.drop_claims(&sequence);
-        let size = self.pool.block_tokens();
-        let covered = sequence.computed.div_ceil(size).min(sequence.blocks.len());
-        let mut first = std::mem::take(&mut sequence.blocks);
-        let empty = first.split_off(covered);
-        let slots = first.split_off(from.min(covered));
-        self.guests += slots.len();
+        let key = sequence.key();
+        self.waiting.remove(&key);
+        self.running.remove(&key);
+        self.cancel_fetch(key);
+        self.clear_inflight_blocks(&sequence);
+        let block_size = self.pool.block_size();
+        let covered = sequence.num_computed_tokens.div_ceil(block_size).min(sequence.blocks.len());
+        let mut prefix = std::mem::take(&mut sequence.blocks);
+        let empty = prefix.split_off(covered);
+        let slots = prefix.split_off(from.min(covered));
+        self.num_transfer_blocks += slots.len();
         self.pool.release_all(&empty);
-        self.pool.release_all(&first);
-        // One that was preempted has lost its blocks; those that were lent are still good.
-        let computed = sequence.computed.max(from * size);
-        Some(HandedOver { slots, tokens: sequence.tokens().to_vec(), computed })
+        self.pool.release_all(&prefix);
+        // A preempted sequence has lost its blocks, but those pinned earlier are still valid.
+        let num_computed_tokens = sequence.num_computed_tokens.max(from * block_size);
+        Some(MigratedSequence { slots, tokens: sequence.tokens().to_vec(), num_computed_tokens })
     }
 
-    /// Goes on with a sequence that computed elsewhere. All of `carried` is given up by the caller, also when it is refused.
+    /// Resumes a migrated sequence. Takes ownership of `incoming`, even on failure.
     ///
     /// # Errors
-    /// As [`Scheduler::submit`]; nothing of it is kept then.
-    pub fn take_over(&mut self, request: &SequenceRequest, carried: Carried) -> Result<(), SubmitError> {
-        let Carried { here, came, computed } = carried;
-        self.guests = self.guests.saturating_sub(here.len() + came.len());
+    /// Same as [`Scheduler::submit`].
+    pub fn migrate_in(&mut self, request: &SequenceRequest, incoming: IncomingBlocks) -> Result<(), SubmitError> {
+        let IncomingBlocks { local, received, num_computed_tokens } = incoming;
+        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(local.len() + received.len());
         if let Err(error) = self.validate(request) {
-            self.pool.release_all(&came);
-            self.pool.release_all(&here);
+            self.pool.release_all(&received);
+            self.pool.release_all(&local);
             return Err(error);
         }
         self.cancel(request.id);
-        self.arrivals += 1;
-        let mut sequence = Sequence::new(request, self.arrivals, self.pool.block_tokens());
-        let first = here.len();
-        let known = self.pool.match_prefix(sequence.hashes().get(..first).unwrap_or_default(), sequence.tokens());
-        sequence.blocks = here;
-        if known == sequence.blocks {
-            sequence.published = first;
-            self.settle(&mut sequence, came, computed);
+        self.arrival_counter += 1;
+        let mut sequence = Sequence::new(request, self.arrival_counter, self.pool.block_size());
+        let num_local = local.len();
+        let cached = self.pool.match_prefix(sequence.hashes().get(..num_local).unwrap_or_default(), sequence.tokens());
+        sequence.blocks = local;
+        if cached == sequence.blocks {
+            sequence.num_cached_blocks = num_local;
+            self.attach_received_blocks(&mut sequence, received, num_computed_tokens);
         } else {
-            self.pool.release_all(&came);
+            self.pool.release_all(&received);
             self.pool.release_all(&sequence.reset());
-            sequence.matched = Some(0);
+            sequence.cache_hit_blocks = Some(0);
         }
-        self.place(sequence);
+        self.run_or_enqueue(sequence);
         Ok(())
     }
 
-    /// Makes the full blocks that came known, and keeps the partly filled one.
-    fn settle(&mut self, sequence: &mut Sequence, came: Vec<BlockSlot>, computed: usize) {
-        let size = self.pool.block_tokens();
+    /// Appends the received blocks to the sequence and caches the full ones.
+    fn attach_received_blocks(&mut self, sequence: &mut Sequence, received: Vec<BlockSlot>, num_computed_tokens: usize) {
+        let block_size = self.pool.block_size();
         // The last token is always computed, for its logits.
-        let computed = computed.min(sequence.tokens().len().saturating_sub(1));
-        let mut came = came.into_iter();
-        while sequence.blocks.len() < computed.div_ceil(size) {
-            let Some(slot) = came.next() else { break };
+        let num_computed_tokens = num_computed_tokens.min(sequence.tokens().len().saturating_sub(1));
+        let mut received = received.into_iter();
+        while sequence.blocks.len() < num_computed_tokens.div_ceil(block_size) {
+            let Some(slot) = received.next() else { break };
             sequence.blocks.push(slot);
         }
-        self.pool.release_all(came.as_slice());
-        sequence.computed = computed.min(sequence.blocks.len() * size);
-        self.publish(sequence);
-        let whole = sequence.blocks.len().min(sequence.computed / size);
-        sequence.matched = Some(whole);
-        sequence.carried = sequence.computed - whole * size;
+        self.pool.release_all(received.as_slice());
+        sequence.num_computed_tokens = num_computed_tokens.min(sequence.blocks.len() * block_size);
+        self.cache_full_blocks(sequence);
+        let full_blocks = sequence.blocks.len().min(sequence.num_computed_tokens / block_size);
+        sequence.cache_hit_blocks = Some(full_blocks);
+        sequence.partial_block_tokens = sequence.num_computed_tokens - full_blocks * block_size;
     }
 
-    /// Into the batch, or into the line when the batch is full.
-    fn place(&mut self, mut sequence: Sequence) {
-        let rank = sequence.rank();
-        let room = self.active() < self.limits.sequences_max as usize;
-        if !room && sequence.blocks().is_empty() {
-            // It brought nothing: what is cached when its turn comes is what it finds.
-            (sequence.matched, sequence.carried) = (None, 0);
+    fn run_or_enqueue(&mut self, mut sequence: Sequence) {
+        let key = sequence.key();
+        let has_batch_slot = self.num_active() < self.limits.max_num_seqs as usize;
+        if !has_batch_slot && sequence.blocks().is_empty() {
+            // Without blocks, the prefix cache lookup happens at admission.
+            (sequence.cache_hit_blocks, sequence.partial_block_tokens) = (None, 0);
         }
-        self.sequences.insert(rank.id, sequence);
-        if room {
-            self.resume(rank);
+        self.sequences.insert(key.id, sequence);
+        if has_batch_slot {
+            self.resume(key);
         } else {
-            self.waiting.insert(rank);
+            self.waiting.insert(key);
         }
     }
 
-    /// Into the batch with the blocks it has.
-    pub(super) fn resume(&mut self, rank: Rank) {
-        let Some(sequence) = self.sequences.get(&rank.id) else { return };
-        self.totals.cached += sequence.computed as u64;
-        if !sequence.private {
-            for hash in sequence.unpublished() {
-                self.claims.entry(*hash).or_insert(rank.id);
+    /// Starts running a sequence with the blocks it already holds.
+    pub(super) fn resume(&mut self, key: PriorityKey) {
+        let Some(sequence) = self.sequences.get(&key.id) else { return };
+        self.stats.cached += sequence.num_computed_tokens as u64;
+        if !sequence.skip_caching {
+            for hash in sequence.uncached_hashes() {
+                self.inflight_blocks.entry(*hash).or_insert(key.id);
             }
         }
-        self.waiting.remove(&rank);
-        self.running.insert(rank);
+        self.waiting.remove(&key);
+        self.running.insert(key);
     }
 
-    /// Takes the blocks of the last in line that waits with some: a running sequence needs one. What is full stays in the cache
-    /// as long as it can. False when nobody waits with blocks.
-    pub(super) fn reclaim(&mut self) -> bool {
-        let holds = |rank: &&Rank| self.sequences.get(&rank.id).is_some_and(|sequence| !sequence.blocks().is_empty());
-        let Some(rank) = self.waiting.iter().rev().find(holds).copied() else { return false };
-        let Some(sequence) = self.sequences.get_mut(&rank.id) else { return false };
-        (sequence.matched, sequence.carried) = (None, 0);
+    /// Releases the blocks of the lowest-priority waiting sequence that holds any. Returns false if
+    /// there is none.
+    pub(super) fn reclaim_waiting_blocks(&mut self) -> bool {
+        let has_blocks = |key: &&PriorityKey| self.sequences.get(&key.id).is_some_and(|sequence| !sequence.blocks().is_empty());
+        let Some(key) = self.waiting.iter().rev().find(has_blocks).copied() else { return false };
+        let Some(sequence) = self.sequences.get_mut(&key.id) else { return false };
+        (sequence.cache_hit_blocks, sequence.partial_block_tokens) = (None, 0);
         let blocks = sequence.reset();
         self.pool.release_all(&blocks);
         true

@@ -1,12 +1,12 @@
-//! Which sequence computes what in the next step: a state machine that holds no model.
+//! Continuous-batching scheduler with chunked prefill, prefix caching and preemption by
+//! recomputation.
 //!
-//! Called by the engine: [`Scheduler::submit`], [`Scheduler::cancel`] between steps; [`Scheduler::plan`], then the
-//! computation, then [`Scheduler::commit`] with what came out. It owns the sequences and their use of the block pool.
-//! Never: computes, samples, reads a clock. Bounds: `waiting_max` queued, `sequences_max` in a step,
-//! `batch_tokens_max` tokens in a step.
+//! Each step calls [`Scheduler::schedule`], runs the model, then calls
+//! [`Scheduler::update_from_output`]. Sequences are submitted and canceled between steps.
+//! [`EngineLimits`] bounds the queue and the sequences and tokens per step.
 //!
-//! Order is rank: lower priority number first, then arrival. The first of the running sequences can always go on,
-//! because it may take the blocks of all others; so every sequence ends.
+//! Sequences are ordered by priority (lowest value first), then by arrival. The first running
+//! sequence may preempt all others, which guarantees progress.
 
 mod admission;
 mod commit;
@@ -24,30 +24,30 @@ use std::collections::HashMap;
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
-use starling_kv::offload::Ticket;
+use starling_kv::offload::FetchId;
 use starling_kv::pool::BlockPool;
 
-pub use commit::Advance;
-pub use commit::Outcome;
-pub use onboard::Awaited;
-pub use onboard::Below;
-pub use onboard::Fetch;
-pub use schedule::Plan;
-pub use schedule::PlanItem;
+pub use commit::SequenceUpdate;
+pub use commit::SampleOutcome;
+pub use onboard::OnboardTarget;
+pub use onboard::OffloadLookup;
+pub use onboard::FetchRequest;
+pub use schedule::SchedulerOutput;
+pub use schedule::ScheduledChunk;
 pub use sequence::Sequence;
 
 use crate::interface::SequenceId;
 use crate::interface::SequenceRequest;
 use crate::error::SubmitError;
-use onboard::Fetching;
-use sequence::Rank;
+use onboard::PendingFetch;
+use sequence::PriorityKey;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 
-/// Totals since start.
+/// Cumulative token and preemption counters.
 #[derive(Debug, Clone, Copy, Default)]
-struct Totals {
+struct SchedulerStats {
     generated: u64,
     prefilled: u64,
     cached: u64,
@@ -55,7 +55,7 @@ struct Totals {
     preemptions: u64,
 }
 
-/// See the module.
+/// Owns an engine's sequences and block pool, and decides what each step computes.
 #[derive(Debug)]
 pub struct Scheduler {
     limits: EngineLimits,
@@ -64,33 +64,33 @@ pub struct Scheduler {
     eos_ids: Vec<TokenId>,
     pool: BlockPool,
     sequences: HashMap<SequenceId, Sequence>,
-    waiting: BTreeSet<Rank>,
-    running: BTreeSet<Rank>,
-    /// Those that hold their blocks and wait for some of them to come from a lower tier.
-    fetching: BTreeMap<Rank, Fetching>,
-    /// Tickets whose blocks nobody waits for any more, until the engine takes them.
-    abandoned: Vec<Ticket>,
-    tickets: u64,
-    /// Full blocks that a running sequence is about to fill, and which one.
-    claims: HashMap<BlockHash, SequenceId>,
-    arrivals: u64,
-    totals: Totals,
-    /// Pins and room that transfers hold.
-    guests: usize,
+    waiting: BTreeSet<PriorityKey>,
+    running: BTreeSet<PriorityKey>,
+    /// Admitted sequences waiting for blocks from an offload tier.
+    fetching: BTreeMap<PriorityKey, PendingFetch>,
+    /// Canceled fetches that the engine has not collected yet.
+    canceled_fetches: Vec<FetchId>,
+    last_fetch_id: u64,
+    /// Full blocks that an admitted sequence is about to fill. Other sequences with the same prefix
+    /// wait for them.
+    inflight_blocks: HashMap<BlockHash, SequenceId>,
+    arrival_counter: u64,
+    stats: SchedulerStats,
+    /// Blocks pinned or reserved by KV transfers.
+    num_transfer_blocks: usize,
 }
 
 impl Scheduler {
-    /// An empty scheduler with an empty pool.
-    ///
-    /// A step always has room for one token of each running sequence: a smaller `batch_tokens_max` is raised to that.
+    /// Creates an empty scheduler. The token budget is raised if needed to fit one token per
+    /// running sequence.
     #[must_use]
     pub fn new(capabilities: &Capabilities) -> Self {
         let mut limits = capabilities.limits.clone();
-        limits.sequences_max = limits.sequences_max.max(1);
-        limits.batch_tokens_max = limits.batch_tokens_max.max(limits.sequences_max);
+        limits.max_num_seqs = limits.max_num_seqs.max(1);
+        limits.max_num_batched_tokens = limits.max_num_batched_tokens.max(limits.max_num_seqs);
         let card = &capabilities.card;
         Self {
-            pool: BlockPool::new(limits.kv_blocks, card.block_tokens as usize),
+            pool: BlockPool::new(limits.kv_blocks, card.block_size as usize),
             context_length: card.context_length as usize,
             vocab_size: card.vocab_size,
             eos_ids: card.eos_ids.clone(),
@@ -99,65 +99,67 @@ impl Scheduler {
             waiting: BTreeSet::new(),
             running: BTreeSet::new(),
             fetching: BTreeMap::new(),
-            abandoned: Vec::new(),
-            tickets: 0,
-            claims: HashMap::new(),
-            arrivals: 0,
-            totals: Totals::default(),
-            guests: 0,
+            canceled_fetches: Vec::new(),
+            last_fetch_id: 0,
+            inflight_blocks: HashMap::new(),
+            arrival_counter: 0,
+            stats: SchedulerStats::default(),
+            num_transfer_blocks: 0,
         }
     }
 
-    /// Queues a sequence. A refused one leaves nothing behind.
+    /// Validates and queues a sequence. Rejection leaves the scheduler unchanged.
     pub fn submit(&mut self, request: &SequenceRequest) -> Result<(), SubmitError> {
         self.validate(request)?;
-        // A second use of an id breaks the contract; its first sequence gives everything back rather than leak.
+        // IDs must be unique. If one is reused, cancel the old sequence to avoid leaking its
+        // blocks.
         self.cancel(request.id);
-        self.arrivals += 1;
-        let mut sequence = Sequence::new(request, self.arrivals, self.pool.block_tokens());
-        sequence.expect_cached(self.matchable(&sequence).len());
-        self.waiting.insert(sequence.rank());
+        self.arrival_counter += 1;
+        let mut sequence = Sequence::new(request, self.arrival_counter, self.pool.block_size());
+        sequence.set_expected_cache_hit(self.find_cached_blocks(&sequence).len());
+        self.waiting.insert(sequence.key());
         self.sequences.insert(request.id, sequence);
         Ok(())
     }
 
     fn validate(&self, request: &SequenceRequest) -> Result<(), SubmitError> {
         let prompt = request.prompt.len();
-        let named = request.sampling.logit_bias.iter().map(|(id, _)| id).chain(&request.stop.token_ids);
+        let param_token_ids = request.sampling.logit_bias.iter().map(|(id, _)| id).chain(&request.stop.token_ids);
         if prompt == 0 {
-            return Err(SubmitError::Empty);
+            return Err(SubmitError::EmptyPrompt);
         }
-        if let Some(id) = request.prompt.iter().chain(named).find(|id| **id >= self.vocab_size) {
+        if let Some(id) = request.prompt.iter().chain(param_token_ids).find(|id| **id >= self.vocab_size) {
             return Err(SubmitError::UnknownToken { id: *id, vocab: self.vocab_size });
         }
         if prompt >= self.context_length {
             return Err(SubmitError::TooLong { prompt, context: self.context_length });
         }
-        let (blocks, pool) = ((prompt + 1).div_ceil(self.pool.block_tokens()), self.limits.kv_blocks as usize);
+        let (blocks, pool) = ((prompt + 1).div_ceil(self.pool.block_size()), self.limits.kv_blocks as usize);
         if blocks > pool {
             return Err(SubmitError::PoolTooSmall { blocks, pool });
         }
-        let (waiting, limit) = (self.waiting.len(), self.limits.waiting_max as usize);
-        // With room in the batch the queue is only a corridor: the next step empties it.
-        let corridor = (self.limits.sequences_max as usize).saturating_sub(self.active());
-        if waiting >= limit + corridor {
-            return Err(SubmitError::Full { waiting, limit });
+        let (waiting, limit) = (self.waiting.len(), self.limits.max_waiting as usize);
+        // Sequences that the next step can admit do not count against the queue limit.
+        let free_batch_slots = (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
+        if waiting >= limit + free_batch_slots {
+            return Err(SubmitError::QueueFull { waiting, limit });
         }
         Ok(())
     }
 
-    /// Ends a sequence and gives its blocks back; full ones stay for reuse. False when it is not known.
+    /// Aborts a sequence and releases its blocks; full blocks stay cached. Returns false if the
+    /// sequence is unknown.
     pub fn cancel(&mut self, id: SequenceId) -> bool {
         let Some(sequence) = self.sequences.remove(&id) else { return false };
-        self.waiting.remove(&sequence.rank());
-        self.running.remove(&sequence.rank());
-        self.abandon(sequence.rank());
-        self.drop_claims(&sequence);
+        self.waiting.remove(&sequence.key());
+        self.running.remove(&sequence.key());
+        self.cancel_fetch(sequence.key());
+        self.clear_inflight_blocks(&sequence);
         self.pool.release_all(sequence.blocks());
         true
     }
 
-    /// A live sequence.
+    /// Looks up an unfinished sequence.
     #[must_use]
     pub fn sequence(&self, id: SequenceId) -> Option<&Sequence> {
         self.sequences.get(&id)
@@ -169,74 +171,73 @@ impl Scheduler {
         self.sequences.is_empty()
     }
 
-    /// The blocks.
+    /// Returns the block pool.
     #[must_use]
     pub fn pool(&self) -> &BlockPool {
         &self.pool
     }
 
-    /// The blocks, for import and clearing between steps.
+    /// Returns the block pool, for importing and clearing blocks between steps.
     pub fn pool_mut(&mut self) -> &mut BlockPool {
         &mut self.pool
     }
 
-    /// Times a sequence gave its blocks up for another since start.
+    /// Returns the cumulative number of preemptions.
     #[must_use]
     pub fn preemptions(&self) -> u64 {
-        self.totals.preemptions
+        self.stats.preemptions
     }
 
-    /// How busy it is.
+    /// Returns queue lengths, KV cache usage and token counters.
     #[must_use]
     pub fn load(&self) -> EngineLoad {
         let counts = self.pool.counts();
         EngineLoad {
-            running: self.active() as u32,
+            running: self.num_active() as u32,
             waiting: self.waiting.len() as u32,
-            prefill_tokens: self.sequences.values().map(|sequence| sequence.prefill_left() as u64).sum(),
+            prefill_tokens: self.sequences.values().map(|sequence| sequence.remaining_prefill_tokens() as u64).sum(),
             blocks_pinned: counts.pinned + counts.filling,
             blocks_cached: counts.ready,
             blocks_total: self.limits.kv_blocks,
-            tokens_generated: self.totals.generated,
-            tokens_prefilled: self.totals.prefilled,
-            tokens_cached: self.totals.cached,
-            tokens_recomputed: self.totals.recomputed,
+            tokens_generated: self.stats.generated,
+            tokens_prefilled: self.stats.prefilled,
+            tokens_cached: self.stats.cached,
+            tokens_recomputed: self.stats.recomputed,
         }
     }
 
-    /// Sequences that hold blocks: those in the batch and those about to be.
-    fn active(&self) -> usize {
+    fn num_active(&self) -> usize {
         self.running.len() + self.fetching.len()
     }
 
-    /// Longest sequence: the model's context, or what the pool holds when that is less.
-    fn length_max(&self) -> usize {
-        self.context_length.min(self.limits.kv_blocks as usize * self.pool.block_tokens())
+    /// Returns the context length, capped by the KV cache capacity.
+    fn max_model_len(&self) -> usize {
+        self.context_length.min(self.limits.kv_blocks as usize * self.pool.block_size())
     }
 
-    /// The end of a sequence's claims: another one that waits for those blocks goes ahead.
-    fn drop_claims(&mut self, sequence: &Sequence) {
-        for hash in sequence.unpublished() {
-            if self.claims.get(hash) == Some(&sequence.id()) {
-                self.claims.remove(hash);
+    /// Unblocks the sequences waiting for blocks that `sequence` was going to fill.
+    fn clear_inflight_blocks(&mut self, sequence: &Sequence) {
+        for hash in sequence.uncached_hashes() {
+            if self.inflight_blocks.get(hash) == Some(&sequence.id()) {
+                self.inflight_blocks.remove(hash);
             }
         }
     }
 
-    /// Conservation: the pool is whole, and every pinned block is accounted for by live sequences. For tests.
-    pub fn check(&self) -> Result<(), String> {
-        self.pool.check()?;
-        let held: usize = self.sequences.values().map(|sequence| sequence.blocks().len()).sum();
+    /// Checks that the pool and queues are consistent and no block has leaked. Intended for tests.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        self.pool.check_invariants()?;
+        let sequence_blocks: usize = self.sequences.values().map(|sequence| sequence.blocks().len()).sum();
         let counts = self.pool.counts();
-        let at_rest = self.sequences.is_empty() && self.guests == 0;
-        if at_rest && (counts.pinned + counts.filling > 0 || !self.claims.is_empty()) {
-            return Err(format!("at rest: {counts:?}, {} claims", self.claims.len()));
+        let idle = self.sequences.is_empty() && self.num_transfer_blocks == 0;
+        if idle && (counts.pinned + counts.filling > 0 || !self.inflight_blocks.is_empty()) {
+            return Err(format!("leak while idle: {counts:?}, {} in-flight blocks", self.inflight_blocks.len()));
         }
-        if held + self.guests < (counts.pinned + counts.filling) as usize {
-            return Err(format!("{counts:?}, sequences hold {held}"));
+        if sequence_blocks + self.num_transfer_blocks < (counts.pinned + counts.filling) as usize {
+            return Err(format!("{counts:?}, sequences hold {sequence_blocks}"));
         }
-        let queued = self.waiting.len() + self.active();
-        if queued != self.sequences.len() || self.active() > self.limits.sequences_max as usize {
+        let queued = self.waiting.len() + self.num_active();
+        if queued != self.sequences.len() || self.num_active() > self.limits.max_num_seqs as usize {
             return Err(format!("{queued} queued, {} known", self.sequences.len()));
         }
         Ok(())

@@ -1,148 +1,147 @@
-//! Blocks that come from a lower tier instead of being computed: who waits for which, and what it does when they come.
+//! Tracks sequences that onboard blocks from an offload tier instead of recomputing them.
 //!
-//! Called by admission (to ask), by the engine between steps (to tell what came) and by preemption and cancellation (to
-//! give up). A sequence that fetches holds the blocks it fetches into, filling, and claims their hashes, so that a twin
-//! waits for them; it is in no batch. Never: makes a block known before all blocks before it are, waits without a deadline.
-//! Bounds: it counts as one of `sequences_max`, and may be preempted like one that runs.
+//! A fetching sequence holds its destination slots and marks their hashes as in flight. It is not
+//! scheduled, but occupies a batch slot and can be preempted. Every fetch has a deadline, and only
+//! a contiguous prefix of its blocks is cached.
 
 use std::time::Duration;
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
-use starling_kv::offload::Ticket;
-use starling_kv::offload::Worth;
+use starling_kv::offload::FetchId;
+use starling_kv::offload::FetchPlan;
 use starling_kv::pool::BlockSlot;
 
-use super::Plan;
+use super::SchedulerOutput;
 use super::Scheduler;
-use super::admission::matchable_blocks;
-use super::sequence::Rank;
+use super::admission::max_cache_hit_blocks;
+use super::sequence::PriorityKey;
 
-/// What lies below the device, as far as admission must know.
-pub trait Below {
-    /// How many of a chain's leading blocks come sooner than they are computed, and until when to wait for them.
-    fn worth(&mut self, chain: &[BlockHash]) -> Option<Worth>;
+/// The scheduler's view of the offload tiers.
+pub trait OffloadLookup {
+    /// Returns how many leading blocks are faster to fetch than to recompute, and the fetch
+    /// deadline.
+    fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan>;
 }
 
-/// Nothing lies below.
-impl Below for () {
-    fn worth(&mut self, _chain: &[BlockHash]) -> Option<Worth> {
+/// Offloading disabled.
+impl OffloadLookup for () {
+    fn plan_fetch(&mut self, _chain: &[BlockHash]) -> Option<FetchPlan> {
         None
     }
 }
 
-/// Blocks to ask for.
+/// A request to load blocks from the offload tiers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fetch {
-    /// Under this name.
-    pub ticket: Ticket,
-    /// In order.
+pub struct FetchRequest {
+    /// Correlates results with this request.
+    pub fetch_id: FetchId,
+    /// Hashes of consecutive blocks.
     pub chain: Vec<BlockHash>,
 }
 
-/// What a sequence waits for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fetching {
-    ticket: Ticket,
-    /// Number of the first block in the sequence.
+pub(super) struct PendingFetch {
+    fetch_id: FetchId,
+    /// Index of the first fetched block within the sequence.
     first: usize,
     blocks: usize,
     deadline: Duration,
 }
 
-/// A block that a sequence waits for.
+/// Destination and expected identity of a block being fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Awaited<'a> {
-    /// Where its bytes go.
+pub struct OnboardTarget<'a> {
+    /// Device slot to write to.
     pub slot: BlockSlot,
-    /// The block before it.
+    /// Expected parent hash.
     pub parent: Option<BlockHash>,
-    /// The tokens it must have.
+    /// Expected tokens.
     pub tokens: &'a [TokenId],
 }
 
 impl Scheduler {
-    /// Asks for what follows the cached blocks of a sequence that was just admitted. True when it waits for them now.
-    pub(super) fn fetch(&mut self, rank: Rank, plan: &mut Plan, below: &mut dyn Below) -> bool {
-        let Some(sequence) = self.sequences.get(&rank.id) else { return false };
-        let first = sequence.published;
-        let last = matchable_blocks(sequence, self).min(sequence.hashes().len());
+    /// Requests the offloaded blocks that follow a newly admitted sequence's cached prefix. Returns
+    /// true if a fetch started.
+    pub(super) fn try_start_fetch(&mut self, key: PriorityKey, output: &mut SchedulerOutput, offload: &mut dyn OffloadLookup) -> bool {
+        let Some(sequence) = self.sequences.get(&key.id) else { return false };
+        let first = sequence.num_cached_blocks;
+        let last = max_cache_hit_blocks(sequence, self).min(sequence.hashes().len());
         let chain = sequence.hashes().get(first..last).unwrap_or_default();
-        if sequence.private || sequence.fetch_failed || chain.is_empty() {
+        if sequence.skip_caching || sequence.fetch_failed || chain.is_empty() {
             return false;
         }
-        let Some(worth) = below.worth(chain) else { return false };
-        let mut chain: Vec<BlockHash> = chain.iter().copied().take(worth.blocks).collect();
+        let Some(fetch_plan) = offload.plan_fetch(chain) else { return false };
+        let mut chain: Vec<BlockHash> = chain.iter().copied().take(fetch_plan.blocks).collect();
         let mut slots = Vec::with_capacity(chain.len());
         while slots.len() < chain.len() {
             let Some(slot) = self.pool.allocate() else { break };
             slots.push(slot);
         }
         chain.truncate(slots.len());
-        let Some(sequence) = self.sequences.get_mut(&rank.id).filter(|_| !slots.is_empty()) else { return false };
+        let Some(sequence) = self.sequences.get_mut(&key.id).filter(|_| !slots.is_empty()) else { return false };
         sequence.blocks.extend(slots);
-        sequence.expect_cached(first + chain.len());
-        self.tickets += 1;
-        let ticket = Ticket(self.tickets);
-        self.running.remove(&rank);
-        self.fetching.insert(rank, Fetching { ticket, first, blocks: chain.len(), deadline: worth.deadline });
-        plan.fetches.push(Fetch { ticket, chain });
+        sequence.set_expected_cache_hit(first + chain.len());
+        self.last_fetch_id += 1;
+        let fetch_id = FetchId(self.last_fetch_id);
+        self.running.remove(&key);
+        self.fetching.insert(key, PendingFetch { fetch_id, first, blocks: chain.len(), deadline: fetch_plan.deadline });
+        output.fetches.push(FetchRequest { fetch_id, chain });
         true
     }
 
-    /// The block number `index` of what was asked for under a ticket; `None` when nobody waits for it any more.
+    /// Returns the destination of a fetch's block `index`, or `None` if the fetch has ended.
     #[must_use]
-    pub fn awaited(&self, ticket: Ticket, index: usize) -> Option<Awaited<'_>> {
-        let (rank, fetching) = self.fetching.iter().find(|(_, fetching)| fetching.ticket == ticket)?;
-        let sequence = self.sequences.get(&rank.id).filter(|_| index < fetching.blocks)?;
-        let at = fetching.first + index;
-        let parent = at.checked_sub(1).and_then(|before| sequence.hashes().get(before)).copied();
-        Some(Awaited { slot: *sequence.blocks.get(at)?, parent, tokens: sequence.block(at) })
+    pub fn onboard_target(&self, fetch_id: FetchId, index: usize) -> Option<OnboardTarget<'_>> {
+        let (key, fetching) = self.fetching.iter().find(|(_, fetching)| fetching.fetch_id == fetch_id)?;
+        let sequence = self.sequences.get(&key.id).filter(|_| index < fetching.blocks)?;
+        let block_index = fetching.first + index;
+        let parent = block_index.checked_sub(1).and_then(|before| sequence.hashes().get(before)).copied();
+        Some(OnboardTarget { slot: *sequence.blocks.get(block_index)?, parent, tokens: sequence.tokens_in_block(block_index) })
     }
 
-    /// The leading `arrived` blocks of a ticket are written to their slots; no other one will be. The sequence goes on from
-    /// there in the next step.
-    pub fn fetched(&mut self, ticket: Ticket, arrived: usize) {
-        let found = self.fetching.iter().find(|(_, fetching)| fetching.ticket == ticket);
-        let Some((rank, fetching)) = found.map(|(rank, fetching)| (*rank, *fetching)) else { return };
-        self.fetching.remove(&rank);
-        let Some(mut sequence) = self.sequences.remove(&rank.id) else { return };
-        let arrived = arrived.min(fetching.blocks);
-        sequence.fetch_failed |= arrived < fetching.blocks;
-        sequence.computed += arrived * self.pool.block_tokens();
-        sequence.expect_cached(fetching.first + arrived);
-        // Part of the cache hit that is reported, unless a report was made before.
-        if sequence.unreported {
-            let before = sequence.matched.unwrap_or(0);
-            let after = before.max(fetching.first + arrived);
-            sequence.matched = Some(after);
-            self.totals.cached += ((after - before) * self.pool.block_tokens()) as u64;
+    /// Ends a fetch whose first `num_loaded` blocks were written. The sequence runs in the next
+    /// step, so no further blocks may be written.
+    pub fn complete_fetch(&mut self, fetch_id: FetchId, num_loaded: usize) {
+        let found = self.fetching.iter().find(|(_, fetching)| fetching.fetch_id == fetch_id);
+        let Some((key, fetching)) = found.map(|(key, fetching)| (*key, *fetching)) else { return };
+        self.fetching.remove(&key);
+        let Some(mut sequence) = self.sequences.remove(&key.id) else { return };
+        let num_loaded = num_loaded.min(fetching.blocks);
+        sequence.fetch_failed |= num_loaded < fetching.blocks;
+        sequence.num_computed_tokens += num_loaded * self.pool.block_size();
+        sequence.set_expected_cache_hit(fetching.first + num_loaded);
+        // Onboarded blocks count as cache hits, unless the hit count was already reported.
+        if sequence.cache_hit_unreported {
+            let before = sequence.cache_hit_blocks.unwrap_or(0);
+            let after = before.max(fetching.first + num_loaded);
+            sequence.cache_hit_blocks = Some(after);
+            self.stats.cached += ((after - before) * self.pool.block_size()) as u64;
         }
-        self.publish(&mut sequence);
-        self.sequences.insert(rank.id, sequence);
-        self.running.insert(rank);
+        self.cache_full_blocks(&mut sequence);
+        self.sequences.insert(key.id, sequence);
+        self.running.insert(key);
     }
 
-    /// Tickets whose deadline has passed.
+    /// Returns the fetches whose deadline has passed.
     #[must_use]
-    pub fn overdue(&self, now: Duration) -> Vec<Ticket> {
-        let overdue = self.fetching.values().filter(|fetching| fetching.deadline <= now);
-        overdue.map(|fetching| fetching.ticket).collect()
+    pub fn expired_fetches(&self, now: Duration) -> Vec<FetchId> {
+        let expired = self.fetching.values().filter(|fetching| fetching.deadline <= now);
+        expired.map(|fetching| fetching.fetch_id).collect()
     }
 
-    /// Sequences that wait for blocks of a lower tier.
+    /// Returns the number of sequences waiting for offloaded blocks.
     #[must_use]
-    pub fn fetching(&self) -> usize {
+    pub fn num_fetching(&self) -> usize {
         self.fetching.len()
     }
 
-    /// Tickets that were given up since the last call.
-    pub fn take_abandoned(&mut self) -> Vec<Ticket> {
-        std::mem::take(&mut self.abandoned)
+    /// Drains the fetches canceled since the last call.
+    pub fn take_canceled_fetches(&mut self) -> Vec<FetchId> {
+        std::mem::take(&mut self.canceled_fetches)
     }
 
-    /// A sequence waits no more: it was cancelled, or has lost its blocks.
-    pub(super) fn abandon(&mut self, rank: Rank) {
-        self.abandoned.extend(self.fetching.remove(&rank).map(|fetching| fetching.ticket));
+    pub(super) fn cancel_fetch(&mut self, key: PriorityKey) {
+        self.canceled_fetches.extend(self.fetching.remove(&key).map(|fetching| fetching.fetch_id));
     }
 }

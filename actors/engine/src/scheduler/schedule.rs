@@ -1,111 +1,114 @@
-//! What the next step computes: one token of each decoding sequence first, then prefill chunks, then newcomers.
+//! Builds each step's batch: decodes first, then running prefills, then waiting sequences.
 //!
-//! Called once before each computation. Never: leaves two items that write one block, or an item whose sequence
-//! lost its blocks to another one later in the same plan.
+//! No two items write the same block, and a sequence preempted during scheduling is removed from
+//! the batch.
 
-use super::Below;
-use super::Fetch;
+use super::OffloadLookup;
+use super::FetchRequest;
 use super::Scheduler;
-use super::sequence::Rank;
+use super::sequence::PriorityKey;
 use crate::interface::SequenceId;
 
-/// A run of tokens of one sequence.
+/// Consecutive tokens of one sequence scheduled for a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PlanItem {
-    /// Whose.
+pub struct ScheduledChunk {
+    /// The scheduled sequence.
     pub id: SequenceId,
     /// Position of the first token.
     pub start: usize,
-    /// How many, at least 1.
-    pub count: usize,
-    /// They are the last ones it has: a new token is to be chosen after them.
-    pub wants_logits: bool,
+    /// Chunk length, at least 1.
+    pub num_tokens: usize,
+    /// Whether the chunk reaches the end of the sequence, so that a token is sampled.
+    pub needs_logits: bool,
 }
 
-/// One step.
+/// The work scheduled for one step.
 #[derive(Debug, Clone, Default)]
-pub struct Plan {
-    /// In the order of computation.
-    pub items: Vec<PlanItem>,
-    /// Sequences that gave up their blocks and wait again.
+pub struct SchedulerOutput {
+    /// Chunks in batch order.
+    pub items: Vec<ScheduledChunk>,
+    /// Sequences returned to the waiting queue.
     pub preempted: Vec<SequenceId>,
-    /// Blocks to ask for on lower tiers.
-    pub fetches: Vec<Fetch>,
+    /// Blocks to load from the offload tiers.
+    pub fetches: Vec<FetchRequest>,
     /// Tokens left in this step.
-    pub(super) budget: usize,
+    pub(super) token_budget: usize,
 }
 
 impl Scheduler {
-    /// Decides the next step. Empty only when no sequence is known, or all wait for blocks of a lower tier.
-    pub fn plan(&mut self, below: &mut dyn Below) -> Plan {
-        let mut plan = Plan { budget: self.limits.batch_tokens_max as usize, ..Plan::default() };
-        let order: Vec<Rank> = self.running.iter().copied().collect();
-        let (decoding, prefilling): (Vec<Rank>, Vec<Rank>) =
-            order.into_iter().partition(|rank| self.sequences.get(&rank.id).is_some_and(|s| s.remaining() == 1));
-        for rank in decoding.into_iter().chain(prefilling) {
-            // It may have lost its place to one before it.
-            if self.running.contains(&rank) {
-                self.plan_one(rank, &mut plan);
+    /// Schedules the next step. The batch is empty only if the scheduler is idle or blocked on
+    /// fetches or transfers.
+    pub fn schedule(&mut self, offload: &mut dyn OffloadLookup) -> SchedulerOutput {
+        let mut output = SchedulerOutput { token_budget: self.limits.max_num_batched_tokens as usize, ..SchedulerOutput::default() };
+        let order: Vec<PriorityKey> = self.running.iter().copied().collect();
+        let (decoding, prefilling): (Vec<PriorityKey>, Vec<PriorityKey>) =
+            order.into_iter().partition(|key| self.sequences.get(&key.id).is_some_and(|s| s.num_uncomputed_tokens() == 1));
+        for key in decoding.into_iter().chain(prefilling) {
+            // An earlier sequence may have preempted this one.
+            if self.running.contains(&key) {
+                self.schedule_sequence(key, &mut output);
             }
         }
-        // Room that was taken from one sequence is not for a newcomer.
-        if plan.preempted.is_empty() {
-            self.admit(&mut plan, below);
+        // Blocks freed by preemption must not go to new sequences.
+        if output.preempted.is_empty() {
+            self.schedule_waiting(&mut output, offload);
         }
-        plan
+        output
     }
 
-    /// Plans as many of its tokens as the step and the pool have room for.
-    pub(super) fn plan_one(&mut self, rank: Rank, plan: &mut Plan) {
-        let Some(remaining) = self.sequences.get(&rank.id).map(super::Sequence::remaining) else { return };
-        let want = remaining.min(plan.budget);
-        if want == 0 {
+    /// Schedules as many tokens as the token budget and block pool allow.
+    pub(super) fn schedule_sequence(&mut self, key: PriorityKey, output: &mut SchedulerOutput) {
+        let Some(remaining) = self.sequences.get(&key.id).map(super::Sequence::num_uncomputed_tokens) else { return };
+        let num_new_tokens = remaining.min(output.token_budget);
+        if num_new_tokens == 0 {
             return;
         }
-        let count = self.make_room(rank, want, plan);
-        let Some(sequence) = self.sequences.get(&rank.id).filter(|_| count > 0) else { return };
-        plan.budget -= count;
-        plan.items.push(PlanItem { id: rank.id, start: sequence.computed, count, wants_logits: count == remaining });
+        let num_tokens = self.allocate_slots(key, num_new_tokens, output);
+        let Some(sequence) = self.sequences.get(&key.id).filter(|_| num_tokens > 0) else { return };
+        output.token_budget -= num_tokens;
+        output.items.push(ScheduledChunk { id: key.id, start: sequence.num_computed_tokens, num_tokens, needs_logits: num_tokens == remaining });
     }
 
-    /// Blocks for up to `want` more tokens: free ones, else cached ones, else those of one that waits with blocks, else those of
-    /// the last in rank behind it.
-    /// How many tokens fit; 0 means that it stands still in this step and keeps what it has.
-    fn make_room(&mut self, rank: Rank, want: usize, plan: &mut Plan) -> usize {
+    /// Allocates blocks for up to `num_new_tokens` and returns how many tokens fit. With 0, the
+    /// sequence skips this step and keeps its blocks.
+    ///
+    /// Uses free blocks first, then evicts cached blocks, then reclaims from waiting sequences,
+    /// then preempts lower-priority sequences.
+    fn allocate_slots(&mut self, key: PriorityKey, num_new_tokens: usize, output: &mut SchedulerOutput) -> usize {
         loop {
-            let Some(sequence) = self.sequences.get_mut(&rank.id) else { return 0 };
-            while sequence.room() < want {
+            let Some(sequence) = self.sequences.get_mut(&key.id) else { return 0 };
+            while sequence.spare_capacity() < num_new_tokens {
                 let Some(slot) = self.pool.allocate() else { break };
                 sequence.blocks.push(slot);
             }
-            let room = sequence.room().min(want);
-            if room > 0 {
-                return room;
+            let capacity = sequence.spare_capacity().min(num_new_tokens);
+            if capacity > 0 {
+                return capacity;
             }
-            if self.reclaim() {
+            if self.reclaim_waiting_blocks() {
                 continue;
             }
-            let fetching = self.fetching.last_key_value().map(|(rank, _)| *rank);
+            let fetching = self.fetching.last_key_value().map(|(key, _)| *key);
             match self.running.last().copied().max(fetching) {
-                Some(last) if last > rank => self.preempt(last, plan),
+                Some(victim) if victim > key => self.preempt(victim, output),
                 _ => return 0,
             }
         }
     }
 
-    /// Sends it back to the queue. Its tokens stay; its full blocks stay in the cache as long as they can.
-    fn preempt(&mut self, rank: Rank, plan: &mut Plan) {
-        let Some(mut sequence) = self.sequences.remove(&rank.id) else { return };
-        self.drop_claims(&sequence);
+    /// Requeues a sequence for recomputation. Its full blocks stay cached until evicted.
+    fn preempt(&mut self, key: PriorityKey, output: &mut SchedulerOutput) {
+        let Some(mut sequence) = self.sequences.remove(&key.id) else { return };
+        self.clear_inflight_blocks(&sequence);
         self.pool.release_all(&sequence.reset());
-        self.sequences.insert(rank.id, sequence);
-        self.running.remove(&rank);
-        self.abandon(rank);
-        self.waiting.insert(rank);
-        let freed: usize = plan.items.iter().filter(|item| item.id == rank.id).map(|item| item.count).sum();
-        plan.budget += freed;
-        plan.items.retain(|item| item.id != rank.id);
-        plan.preempted.push(rank.id);
-        self.totals.preemptions += 1;
+        self.sequences.insert(key.id, sequence);
+        self.running.remove(&key);
+        self.cancel_fetch(key);
+        self.waiting.insert(key);
+        let freed: usize = output.items.iter().filter(|item| item.id == key.id).map(|item| item.num_tokens).sum();
+        output.token_budget += freed;
+        output.items.retain(|item| item.id != key.id);
+        output.preempted.push(key.id);
+        self.stats.preemptions += 1;
     }
 }

@@ -1,41 +1,40 @@
-//! Blocks that transfers read or write: lent to others under pins, or reserved for what comes from them.
+//! Pins blocks for outgoing KV transfers and reserves blocks for incoming ones.
 //!
-//! Called by the engine between steps. Never: lends a block that is not ready, nor takes more than half of the pool for
-//! all transfers together, so that sequences of this engine can always go on once a lease is over.
+//! Together these may hold at most half of the pool, so that transfers cannot starve local
+//! sequences.
 
-use crate::interface::Adoption;
+use crate::interface::CommittedBlocks;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hashes;
 use starling_kv::pool::BlockKey;
 use starling_kv::pool::BlockSlot;
-use starling_kv::pool::Filled;
+use starling_kv::pool::CommitOutcome;
 
 use super::Scheduler;
 
 
 impl Scheduler {
-    /// Pins the ready blocks of a chain after its first `from`, which the same borrower has pinned already.
-    ///
-    /// `hashes` are those of the full blocks of `tokens`; both are compared.
-    pub fn lend(&mut self, hashes: &[BlockHash], tokens: &[TokenId], from: usize) -> Vec<BlockSlot> {
+    /// Pins the cached prefix of `tokens`, skipping the first `from` blocks, which the caller has
+    /// already pinned. Both `hashes` (one per full block) and tokens must match.
+    pub fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId], from: usize) -> Vec<BlockSlot> {
         let mut slots = self.pool.match_prefix(hashes, tokens).split_off_at(from);
-        slots.truncate(self.guest_room());
+        slots.truncate(self.transfer_capacity());
         slots.iter().for_each(|slot| self.pool.pin(*slot));
-        self.guests += slots.len();
+        self.num_transfer_blocks += slots.len();
         slots
     }
 
-    /// Gives pins back.
-    pub fn give_back(&mut self, slots: &[BlockSlot]) {
+    /// Releases pinned or reserved blocks.
+    pub fn release_blocks(&mut self, slots: &[BlockSlot]) {
         self.pool.release_all(slots);
-        self.guests = self.guests.saturating_sub(slots.len());
+        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(slots.len());
     }
 
-    /// Room for blocks that come from elsewhere: all of it, or none.
+    /// Reserves slots for incoming blocks, all or none.
     pub fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockSlot>> {
-        if blocks > self.guest_room() {
+        if blocks > self.transfer_capacity() {
             return None;
         }
         let mut slots = Vec::with_capacity(blocks);
@@ -48,55 +47,56 @@ impl Scheduler {
                 }
             }
         }
-        self.guests += blocks;
+        self.num_transfer_blocks += blocks;
         Some(slots)
     }
 
-    /// Makes blocks known whose bytes have come: those of `tokens` from block `first` on. Blocks before them must be here.
-    pub fn adopt(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, slots: &[BlockSlot]) -> Adoption {
-        let size = self.pool.block_tokens();
-        let hashes = block_hashes(seed, tokens, size);
-        let mut held = self.pool.match_prefix(hashes.get(..first).unwrap_or_default(), tokens);
-        self.guests = self.guests.saturating_sub(slots.len());
-        if held.len() < first || hashes.len() < first + slots.len() {
+    /// Caches the received blocks of `tokens` starting at index `first`. All earlier blocks must
+    /// already be cached.
+    pub fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, slots: &[BlockSlot]) -> CommittedBlocks {
+        let block_size = self.pool.block_size();
+        let hashes = block_hashes(seed, tokens, block_size);
+        let mut pinned = self.pool.match_prefix(hashes.get(..first).unwrap_or_default(), tokens);
+        self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(slots.len());
+        if pinned.len() < first || hashes.len() < first + slots.len() {
             self.pool.release_all(slots);
-            return Adoption { taken: 0, spare: slots.len() };
+            return CommittedBlocks { committed: 0, released: slots.len() };
         }
-        held.iter().for_each(|slot| self.pool.pin(*slot));
-        let mut taken = 0;
+        pinned.iter().for_each(|slot| self.pool.pin(*slot));
+        let mut committed = 0;
         for (index, slot) in (first..).zip(slots) {
-            let tokens = &tokens[index * size..(index + 1) * size];
-            match self.pool.fill(*slot, BlockKey { hash: hashes[index], parent: held.last().copied(), tokens }) {
-                Filled::Stored => held.push(*slot),
-                Filled::Shared(here) => held.push(here),
-                Filled::Private => break,
+            let tokens = &tokens[index * block_size..(index + 1) * block_size];
+            match self.pool.commit(*slot, BlockKey { hash: hashes[index], parent: pinned.last().copied(), tokens }) {
+                CommitOutcome::Stored => pinned.push(*slot),
+                CommitOutcome::Shared(existing) => pinned.push(existing),
+                CommitOutcome::Private => break,
             }
-            taken += 1;
+            committed += 1;
         }
-        // Another content has this hash: what follows would hang on nothing.
-        self.pool.release_all(&slots[taken..]);
-        self.pool.release_all(&held);
-        Adoption { taken, spare: slots.len() - taken }
+        // After a hash collision, the remaining blocks have no cached parent.
+        self.pool.release_all(&slots[committed..]);
+        self.pool.release_all(&pinned);
+        CommittedBlocks { committed, released: slots.len() - committed }
     }
 
-    /// Pins and room that transfers hold now.
+    /// Returns the number of blocks pinned or reserved by transfers.
     #[must_use]
-    pub fn guests(&self) -> usize {
-        self.guests
+    pub fn num_transfer_blocks(&self) -> usize {
+        self.num_transfer_blocks
     }
 
-    fn guest_room(&self) -> usize {
-        (self.limits.kv_blocks as usize / 2).saturating_sub(self.guests)
+    fn transfer_capacity(&self) -> usize {
+        (self.limits.kv_blocks as usize / 2).saturating_sub(self.num_transfer_blocks)
     }
 }
 
 trait SplitOffAt {
-    fn split_off_at(self, at: usize) -> Self;
+    fn split_off_at(self, index: usize) -> Self;
 }
 
 impl SplitOffAt for Vec<BlockSlot> {
-    /// What lies behind `at`; nothing when it is shorter.
-    fn split_off_at(mut self, at: usize) -> Self {
-        if at >= self.len() { Vec::new() } else { self.split_off(at) }
+    /// Returns the elements from `index` on, or none if it is out of range.
+    fn split_off_at(mut self, index: usize) -> Self {
+        if index >= self.len() { Vec::new() } else { self.split_off(index) }
     }
 }

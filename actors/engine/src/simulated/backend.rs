@@ -1,64 +1,62 @@
-//! A backend that computes nothing but the digest of each prefix, and says how long the real thing would take.
+//! Simulated backend that stores a 32-byte generator state per token as its KV data.
 //!
-//! Called by the engine for each step. Its KV memory holds one state for each token: a block that was not written, or
-//! that belongs to another prefix, gives another answer or an error here as it would with a real model.
-//! Bounds: 32 bytes for each token of the pool, in memory that transports of this process and of others can reach.
+//! As with a real model, an uninitialized or misplaced block changes the output or fails the step.
+//! Transports can access the memory directly.
 
 use std::sync::Arc;
 
 use starling_kv_transport::Region;
 
-use super::text_generator::Language;
-use super::text_generator::State;
-use super::timing::Timing;
-use super::timing::Work;
+use super::text_generator::TextGenerator;
+use super::text_generator::GeneratorState;
+use super::timing::TimingModel;
+use super::timing::StepWork;
 use crate::backend::Backend;
 use crate::backend::Batch;
 use crate::backend::BatchItem;
 use crate::backend::BlockSlot;
-use crate::backend::Computed;
+use crate::backend::ForwardOutput;
 use crate::backend::KvMemory;
-use crate::backend::Row;
+use crate::backend::LogitsRow;
 use crate::error::EngineError;
 
-/// See the module.
+/// A [`Backend`] that generates synthetic tokens and models step latency.
 #[derive(Debug)]
 pub struct SimBackend {
-    language: Arc<Language>,
-    timing: Timing,
-    block_tokens: usize,
-    tokens: usize,
+    generator: Arc<TextGenerator>,
+    timing: TimingModel,
+    block_size: usize,
+    capacity_tokens: usize,
     memory: Option<Region>,
     scratch: Vec<u8>,
 }
 
 impl SimBackend {
-    /// With empty memory for `blocks` blocks.
-    pub(super) fn new(language: Arc<Language>, timing: Timing, blocks: u32, block_tokens: usize) -> Self {
-        let tokens = blocks as usize * block_tokens;
-        let memory = Region::private(tokens * State::BYTES);
-        let memory = memory.inspect_err(|error| tracing::error!(%error, "no memory for the states of tokens")).ok();
-        Self { language, timing, block_tokens, tokens, memory, scratch: Vec::new() }
+    pub(super) fn new(generator: Arc<TextGenerator>, timing: TimingModel, blocks: u32, block_size: usize) -> Self {
+        let capacity_tokens = blocks as usize * block_size;
+        let memory = Region::private(capacity_tokens * GeneratorState::BYTES);
+        let memory = memory.inspect_err(|error| tracing::error!(%error, "failed to allocate simulated KV memory")).ok();
+        Self { generator, timing, block_size, capacity_tokens, memory, scratch: Vec::new() }
     }
 
-    /// Where a position of a sequence is in memory.
-    fn place(&self, item: &BatchItem<'_>, position: usize) -> Result<usize, EngineError> {
-        let slot = item.blocks.get(position / self.block_tokens);
-        let at = slot.map(|slot| slot.0 as usize * self.block_tokens + position % self.block_tokens);
-        at.filter(|at| *at < self.tokens)
-            .ok_or_else(|| EngineError::Step(format!("position {position} is in no block of this cache")))
+    /// Maps a sequence position to its token index in KV memory.
+    fn token_index(&self, item: &BatchItem<'_>, position: usize) -> Result<usize, EngineError> {
+        let slot = item.blocks.get(position / self.block_size);
+        let index = slot.map(|slot| slot.0 as usize * self.block_size + position % self.block_size);
+        index.filter(|index| *index < self.capacity_tokens)
+            .ok_or_else(|| EngineError::Step(format!("position {position} is outside the allocated KV blocks")))
     }
 
-    fn state(&self, at: usize) -> Option<State> {
-        let mut bytes = [0; State::BYTES];
-        self.memory.as_ref()?.read((at * State::BYTES) as u64, &mut bytes)?;
-        Some(State::from_bytes(&bytes))
+    fn read_state(&self, index: usize) -> Option<GeneratorState> {
+        let mut bytes = [0; GeneratorState::BYTES];
+        self.memory.as_ref()?.read((index * GeneratorState::BYTES) as u64, &mut bytes)?;
+        Some(GeneratorState::from_bytes(&bytes))
     }
 
-    fn run(&mut self, item: &BatchItem<'_>) -> Result<State, EngineError> {
+    fn forward_item(&mut self, item: &BatchItem<'_>) -> Result<GeneratorState, EngineError> {
         let mut state = match item.start.checked_sub(1) {
-            None => State::default(),
-            Some(before) => self.state(self.place(item, before)?).unwrap_or_default(),
+            None => GeneratorState::default(),
+            Some(previous) => self.read_state(self.token_index(item, previous)?).unwrap_or_default(),
         };
         if item.start > 0 && state.digest == 0 {
             return Err(EngineError::Step(format!("position {} was never computed", item.start - 1)));
@@ -68,16 +66,16 @@ impl SimBackend {
         let mut remaining = item.tokens;
         while !remaining.is_empty() {
             let (tokens, rest) =
-                remaining.split_at(remaining.len().min(self.block_tokens - position % self.block_tokens));
+                remaining.split_at(remaining.len().min(self.block_size - position % self.block_size));
             self.scratch.clear();
             for token in tokens {
-                state = self.language.after(state, *token);
+                state = self.generator.advance(state, *token);
                 self.scratch.extend_from_slice(&state.to_bytes());
             }
-            let at = self.place(item, position)?;
+            let index = self.token_index(item, position)?;
             let written =
-                self.memory.as_ref().and_then(|memory| memory.write((at * State::BYTES) as u64, &self.scratch));
-            written.ok_or_else(|| EngineError::Step(format!("no memory for position {at}")))?;
+                self.memory.as_ref().and_then(|memory| memory.write((index * GeneratorState::BYTES) as u64, &self.scratch));
+            written.ok_or_else(|| EngineError::Step(format!("failed to write KV memory at token index {index}")))?;
             position += tokens.len();
             remaining = rest;
         }
@@ -86,38 +84,38 @@ impl SimBackend {
 }
 
 impl Backend for SimBackend {
-    fn forward(&mut self, batch: &Batch<'_>) -> Result<Computed<'_>, EngineError> {
-        let mut work = Work { cache_tokens: self.tokens, ..Work::default() };
+    fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
+        let mut work = StepWork { cache_tokens: self.capacity_tokens, ..StepWork::default() };
         let mut rows = Vec::with_capacity(batch.items.len());
         for item in &batch.items {
-            let state = self.run(item)?;
+            let state = self.forward_item(item)?;
             work.add(item.start, item.tokens.len());
-            if item.wants_logits {
-                rows.push(Row::Token(self.language.next(state)));
+            if item.needs_logits {
+                rows.push(LogitsRow::Token(self.generator.next_token(state)));
             }
         }
-        Ok(Computed { rows, takes: self.timing.step(work) })
+        Ok(ForwardOutput { rows, simulated_time: self.timing.step_time(work) })
     }
 
     fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
-        let mut bytes = vec![0; self.block_tokens * State::BYTES];
-        let at = slot.0 as u64 * bytes.len() as u64;
-        let read = self.memory.as_ref().and_then(|memory| memory.read(at, &mut bytes));
+        let mut bytes = vec![0; self.block_size * GeneratorState::BYTES];
+        let offset = slot.0 as u64 * bytes.len() as u64;
+        let read = self.memory.as_ref().and_then(|memory| memory.read(offset, &mut bytes));
         read.map(|()| bytes).unwrap_or_default()
     }
 
     fn memory(&self) -> Option<KvMemory> {
-        let block_bytes = (self.block_tokens * State::BYTES) as u64;
+        let block_bytes = (self.block_size * GeneratorState::BYTES) as u64;
         self.memory.as_ref().map(|region| KvMemory { region: region.clone(), block_bytes })
     }
 
     fn write_block(&mut self, slot: BlockSlot, bytes: &[u8]) -> Result<(), EngineError> {
-        let wanted = self.block_tokens * State::BYTES;
-        let memory = self.memory.as_ref().filter(|_| bytes.len() == wanted);
-        let written = memory.and_then(|memory| memory.write(slot.0 as u64 * wanted as u64, bytes));
+        let expected = self.block_size * GeneratorState::BYTES;
+        let memory = self.memory.as_ref().filter(|_| bytes.len() == expected);
+        let written = memory.and_then(|memory| memory.write(slot.0 as u64 * expected as u64, bytes));
         written.ok_or_else(|| {
-            let given = bytes.len();
-            EngineError::Block(format!("{given} bytes for block {}, a block has {wanted}", slot.0))
+            let actual = bytes.len();
+            EngineError::Block(format!("got {actual} bytes for block {}, expected {expected}", slot.0))
         })
     }
 }

@@ -1,8 +1,7 @@
-//! The simulated engine: real scheduling, real blocks, made-up answers, predicted times.
+//! Simulated engine: the real scheduler and block pool with synthetic output and modeled latency.
 //!
-//! Everything above the backend is the embedded engine's own code; only the computation is replaced: by a digest of the
-//! prefix (`text`) and a timing model (`timing`). An answer with a guide follows it with the same words. It needs no model file: its tokenizer is made by code (`bundle`).
-//! Never: waits; a step says how long it takes and its caller lets that pass.
+//! A deterministic text generator and a timing model replace the forward pass, so no model file is
+//! needed. Steps do not sleep; they return a duration for the caller to wait.
 
 mod backend;
 mod tokenizer;
@@ -12,8 +11,8 @@ pub(crate) mod tests;
 mod text_generator;
 mod timing;
 
-use crate::model_files::Borrowed;
-use crate::model_files::voice_from;
+use crate::model_files::ModelMetadata;
+use crate::model_files::read_metadata;
 use std::sync::Arc;
 
 use starling_ids::ModelId;
@@ -22,10 +21,10 @@ use starling_kv::layout::KvLayout;
 use starling_kv::layout::KvOrder;
 
 pub use backend::SimBackend;
-pub use timing::Curve;
-pub use timing::Polynomial;
-pub use timing::Terms;
-pub use timing::Timing;
+pub use timing::LatencyCurve;
+pub use timing::PolynomialCoefficients;
+pub use timing::LinearCoefficients;
+pub use timing::TimingModel;
 pub use timing::TimingError;
 
 use crate::interface::Engine;
@@ -35,53 +34,54 @@ use crate::identity::KvIdentity;
 use crate::error::LoadError;
 use crate::model::LoadedModel;
 use crate::model::ModelOptions;
-use crate::structured_output::Guides;
+use crate::structured_output::GrammarCache;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
-use text_generator::Language;
+use text_generator::TextGenerator;
 
 /// Tokens per block.
-const BLOCK_TOKENS: u32 = 16;
-/// Longest prompt plus answer of the made-up model, in tokens; a token is a byte.
+const BLOCK_SIZE: u32 = 16;
+/// Context length with the built-in byte-level tokenizer.
 const CONTEXT_LENGTH: u32 = 32_768;
-/// What one token of cache is said to cost, so that `kv_bytes` gives a pool of a realistic size. It takes 32 in truth.
-const TOKEN_BYTES: usize = 4_096;
-/// Fewer blocks hold no conversation.
-const BLOCKS_MIN: usize = 64;
+/// Converts `kv_bytes` to a realistic pool size. A token actually uses 32 bytes.
+const NOMINAL_BYTES_PER_TOKEN: usize = 4_096;
+/// Smallest pool that fits a conversation.
+const MIN_BLOCKS: usize = 64;
 
-/// A tokenizer, a vocabulary of words and a timing model, shared by the engines of a process.
+/// Tokenizer, text generator and timing model shared by the simulated engines of a process.
 #[derive(Debug, Clone)]
 pub struct SimulatedModel {
     card: ModelCard,
     bundle: TokenizerBundle,
-    language: Arc<Language>,
-    guides: Arc<Guides>,
-    timing: Timing,
+    generator: Arc<TextGenerator>,
+    grammars: Arc<GrammarCache>,
+    timing: TimingModel,
     limits: EngineLimits,
 }
 
 impl SimulatedModel {
-    /// With the default timing.
+    /// Loads the model with the default timing.
     ///
     /// # Errors
-    /// As [`SimulatedModel::with_timing`].
+    /// Same as [`SimulatedModel::with_timing`].
     pub fn load(options: &ModelOptions) -> Result<Self, LoadError> {
-        Self::with_timing(options, Timing::default())
+        Self::with_timing(options, TimingModel::default())
     }
 
-    /// With a timing of the caller's. A path, when there is one, names a model file whose tokenizer and context it borrows.
+    /// Loads the model with a custom timing. If `options.path` is set, uses that model's tokenizer
+    /// and context length.
     ///
     /// # Errors
-    /// [`LoadError::Options`] when the timing makes no sense; those of reading the file; [`LoadError::Malformed`] when its
-    /// tokenizer cannot write the words of an answer.
-    pub fn with_timing(options: &ModelOptions, timing: Timing) -> Result<Self, LoadError> {
+    /// Fails if the timing is invalid, the model files are unreadable, or the tokenizer cannot
+    /// encode the generated text.
+    pub fn with_timing(options: &ModelOptions, timing: TimingModel) -> Result<Self, LoadError> {
         let timing = timing.validated().map_err(|error| LoadError::Options(error.to_string()))?;
-        let voice = match &options.path {
-            Some(path) => voice_from(path)?,
-            None => Borrowed {
+        let metadata = match &options.path {
+            Some(path) => read_metadata(path)?,
+            None => ModelMetadata {
                 bundle: tokenizer::byte_level(),
                 eos_ids: vec![tokenizer::END],
                 vocab_size: tokenizer::VOCAB_SIZE,
@@ -89,10 +89,10 @@ impl SimulatedModel {
             },
         };
         let malformed = |reason| LoadError::Malformed { path: options.path.clone().unwrap_or_default(), reason };
-        let language = Language::new(&voice.bundle.tokenizer_json, &voice.eos_ids).map_err(malformed)?;
-        let named = |error: starling_ids::NameError| LoadError::Options(error.to_string());
-        let id = options.served_name.clone().map_or_else(|| ModelId::new("simulated").map_err(named), Ok)?;
-        let bundle_digest = voice.bundle.digest();
+        let generator = TextGenerator::new(&metadata.bundle.tokenizer_json, &metadata.eos_ids).map_err(malformed)?;
+        let invalid_name = |error: starling_ids::NameError| LoadError::Options(error.to_string());
+        let id = options.served_name.clone().map_or_else(|| ModelId::new("simulated").map_err(invalid_name), Ok)?;
+        let bundle_digest = metadata.bundle.digest();
         let identity = KvIdentity {
             model: &id,
             checkpoint: "",
@@ -100,63 +100,63 @@ impl SimulatedModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
-        let blocks = (options.kv_bytes / (TOKEN_BYTES * BLOCK_TOKENS as usize)).max(BLOCKS_MIN);
+        let blocks = (options.kv_bytes / (NOMINAL_BYTES_PER_TOKEN * BLOCK_SIZE as usize)).max(MIN_BLOCKS);
         let card = ModelCard {
             hash_seed: identity.hash_seed(),
             id,
             architecture: "simulated".to_owned(),
             checkpoint: String::new(),
-            context_length: voice.context_length,
-            vocab_size: voice.vocab_size,
-            block_tokens: BLOCK_TOKENS,
+            context_length: metadata.context_length,
+            vocab_size: metadata.vocab_size,
+            block_size: BLOCK_SIZE,
             bundle_digest,
-            eos_ids: voice.eos_ids,
+            eos_ids: metadata.eos_ids,
         };
         Ok(Self {
-            guides: Arc::new(Guides::new(&voice.bundle, &card)),
+            grammars: Arc::new(GrammarCache::new(&metadata.bundle, &card)),
             card,
-            bundle: voice.bundle,
-            language: Arc::new(language),
+            bundle: metadata.bundle,
+            generator: Arc::new(generator),
             timing,
             limits: EngineLimits {
-                sequences_max: options.sequences_max,
-                waiting_max: options.waiting_max,
-                batch_tokens_max: options.batch_tokens_max,
+                max_num_seqs: options.max_num_seqs,
+                max_waiting: options.max_waiting,
+                max_num_batched_tokens: options.max_num_batched_tokens,
                 kv_blocks: u32::try_from(blocks).unwrap_or(u32::MAX),
             },
         })
     }
 
-    /// The same with another context length, in tokens.
+    /// Overrides the context length.
     #[must_use]
-    pub fn with_context(mut self, tokens: u32) -> Self {
+    pub fn with_context_length(mut self, tokens: u32) -> Self {
         self.card.context_length = tokens;
         self
     }
 
-    /// The same with another number of KV blocks, at least 64.
+    /// Overrides the number of KV blocks, with a minimum of 64.
     #[must_use]
     pub fn with_blocks(mut self, blocks: u32) -> Self {
-        self.limits.kv_blocks = blocks.max(BLOCKS_MIN as u32);
+        self.limits.kv_blocks = blocks.max(MIN_BLOCKS as u32);
         self
     }
 
-    /// The layout of its blocks: 32 bytes a token, as four f32 each for keys and values would be.
+    /// Returns a layout of 32 bytes per token: four `f32` values each for key and value.
     #[must_use]
     pub fn layout(&self) -> KvLayout {
         let (dtype, order) = (KvDtype::F32, KvOrder::LayerKvTokenHeadDim);
-        let block_tokens = BLOCK_TOKENS;
-        KvLayout { layers: 1, kv_heads: 1, head_dim: 4, dtype, block_tokens, order, tp_rank: 0, tp_size: 1 }
+        let block_size = BLOCK_SIZE;
+        KvLayout { layers: 1, kv_heads: 1, head_dim: 4, dtype, block_size, order, tp_rank: 0, tp_size: 1 }
     }
 
-    /// A new engine that is not behind the trait; for tests and simulations.
+    /// Creates an engine with its concrete type, for tests and simulations.
     #[must_use]
     pub fn core_engine(&self) -> CoreEngine<SimBackend> {
         let backend =
-            SimBackend::new(Arc::clone(&self.language), self.timing, self.limits.kv_blocks, BLOCK_TOKENS as usize);
+            SimBackend::new(Arc::clone(&self.generator), self.timing, self.limits.kv_blocks, BLOCK_SIZE as usize);
         let (card, layout_digest) = (self.card.clone(), self.layout().digest());
         let capabilities = Capabilities { card, layout_digest, limits: self.limits.clone() };
-        CoreEngine::new(backend, capabilities).with_guides(self.guides.clone())
+        CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammars.clone())
     }
 }
 
@@ -169,8 +169,8 @@ impl LoadedModel for SimulatedModel {
         Some(Self::layout(self))
     }
 
-    fn numbers(&self) -> u64 {
-        // What it computes depends on the tokens alone.
+    fn numerics_digest(&self) -> u64 {
+        // Simulated KV data depends only on the tokens.
         1
     }
 
@@ -178,11 +178,11 @@ impl LoadedModel for SimulatedModel {
         &self.bundle
     }
 
-    fn engine(&self) -> Box<dyn Engine> {
+    fn create_engine(&self) -> Box<dyn Engine> {
         Box::new(self.core_engine())
     }
 
-    fn prepare(&self, guide: &Guide) -> Result<(), SubmitError> {
-        Ok(self.guides.prepare(guide)?)
+    fn compile_grammar(&self, constraint: &StructuredOutput) -> Result<(), SubmitError> {
+        Ok(self.grammars.precompile(constraint)?)
     }
 }

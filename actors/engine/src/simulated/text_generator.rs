@@ -1,8 +1,8 @@
-//! What the simulated model says: words, chosen by the tokens before them alone.
+//! Deterministic text generator for the simulated model.
 //!
-//! Called by the backend with one token at a time. The state after a token is a function of the prefix, so it can be
-//! cached, moved and recomputed like keys and values. It knows where the prompt ended without being told: an answer is
-//! the run of tokens that are the ones it would have said itself.
+//! The state after each token depends only on the prefix, so it can be cached, transferred and
+//! recomputed like real KV data. The prompt boundary is inferred: the output is the trailing run of
+//! tokens that match the generator's own predictions.
 
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
@@ -15,46 +15,41 @@ const WORDS: [&str; 48] = [
     "shadow", "silver", "sky", "snow", "south", "spring", "starling", "stone", "summer", "valley", "wind",
 ];
 
-/// Shortest answer, in tokens with its end token.
-const LENGTH_MIN: u64 = 16;
-/// Lengths are spread over this many; the word that is being said is finished, so an answer may be up to 9 tokens longer.
-const LENGTH_SPREAD: u64 = 176;
+/// Includes the EOS token.
+const MIN_OUTPUT_TOKENS: u64 = 16;
+/// The last word is always completed, which can add up to 9 tokens.
+const OUTPUT_LENGTH_RANGE: u64 = 176;
 
-/// The words as tokens.
 #[derive(Debug)]
-pub(super) struct Language {
-    /// Words that begin an answer, then as many that follow another word.
+pub(super) struct TextGenerator {
+    /// Tokenized `WORDS`: first all capitalized, then all with a leading space.
     words: Vec<Vec<TokenId>>,
     eos: TokenId,
 }
 
 /// The state after one token.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct GeneratorState {
     /// Digest of all tokens so far; never 0 once there is one.
     pub(super) digest: u64,
-    /// Digest where the run of its own words began.
-    pub(super) anchor: u64,
-    /// Tokens in that run.
-    pub(super) run: u32,
-    /// The word being said.
+    /// Derived from the digest at the start of the output.
+    pub(super) seed: u64,
+    pub(super) output_len: u32,
+    /// Index of the current word.
     pub(super) word: u32,
-    /// Its tokens said.
+    /// Tokens of the current word already emitted.
     pub(super) offset: u32,
-    /// 1 when the run has had its end token.
+    /// 1 once the output contains an EOS token.
     pub(super) ended: u32,
 }
 
-impl Language {
-    /// Encodes the words with a `tokenizer.json`.
-    ///
-    /// # Errors
-    /// What is wrong with the tokenizer, in words.
+impl TextGenerator {
+    /// Tokenizes the word list. Fails if the tokenizer is invalid or has no EOS token.
     pub(super) fn new(tokenizer_json: &str, eos_ids: &[TokenId]) -> Result<Self, String> {
         let tokenizer: Tokenizer = tokenizer_json.parse().map_err(|error| format!("tokenizer: {error}"))?;
-        let eos = *eos_ids.first().ok_or("the tokenizer names no end-of-sequence token")?;
-        let capital = |word: &str| word.get(..1).unwrap_or_default().to_uppercase() + word.get(1..).unwrap_or_default();
-        let first = WORDS.iter().map(|word| capital(word));
+        let eos = *eos_ids.first().ok_or("tokenizer has no end-of-sequence token")?;
+        let capitalize = |word: &str| word.get(..1).unwrap_or_default().to_uppercase() + word.get(1..).unwrap_or_default();
+        let first = WORDS.iter().map(|word| capitalize(word));
         let mut words = Vec::with_capacity(2 * WORDS.len());
         for text in first.chain(WORDS.iter().map(|word| format!(" {word}"))) {
             let encoded = tokenizer.encode_fast(text.as_str(), false).map_err(|error| format!("{text:?}: {error}"))?;
@@ -66,11 +61,10 @@ impl Language {
         Ok(Self { words, eos })
     }
 
-    /// The token that it would say next.
-    pub(super) fn next(&self, state: State) -> TokenId {
-        let between = state.offset == 0 && state.run > 0;
-        let length = LENGTH_MIN + state.anchor % LENGTH_SPREAD;
-        if between && state.ended == 0 && u64::from(state.run) + 1 >= length {
+    pub(super) fn next_token(&self, state: GeneratorState) -> TokenId {
+        let at_word_boundary = state.offset == 0 && state.output_len > 0;
+        let length = MIN_OUTPUT_TOKENS + state.seed % OUTPUT_LENGTH_RANGE;
+        if at_word_boundary && state.ended == 0 && u64::from(state.output_len) + 1 >= length {
             return self.eos;
         }
         let word = self.words.get(state.word as usize).map_or(&[][..], Vec::as_slice);
@@ -78,21 +72,21 @@ impl Language {
     }
 
     /// The state after `token`.
-    pub(super) fn after(&self, state: State, token: TokenId) -> State {
+    pub(super) fn advance(&self, state: GeneratorState, token: TokenId) -> GeneratorState {
         let digest = mix(state.digest, u64::from(token)) | 1;
-        if state.digest == 0 || token != self.next(state) {
+        if state.digest == 0 || token != self.next_token(state) {
             let word = (mix(digest, 1) % WORDS.len() as u64) as u32;
-            return State { digest, anchor: mix(digest, 0), run: 0, word, offset: 0, ended: 0 };
+            return GeneratorState { digest, seed: mix(digest, 0), output_len: 0, word, offset: 0, ended: 0 };
         }
-        let run = state.run + 1;
-        let said = state.offset as usize + 1;
-        let ended = u32::from(state.ended == 1 || (token == self.eos && state.offset == 0 && state.run > 0));
-        let whole = self.words.get(state.word as usize).is_none_or(|word| said >= word.len());
-        if whole || ended > state.ended {
-            let word = WORDS.len() as u64 + mix(state.anchor, u64::from(run)) % WORDS.len() as u64;
-            return State { digest, run, word: word as u32, offset: 0, ended, ..state };
+        let output_len = state.output_len + 1;
+        let next_offset = state.offset as usize + 1;
+        let ended = u32::from(state.ended == 1 || (token == self.eos && state.offset == 0 && state.output_len > 0));
+        let word_complete = self.words.get(state.word as usize).is_none_or(|word| next_offset >= word.len());
+        if word_complete || ended > state.ended {
+            let word = WORDS.len() as u64 + mix(state.seed, u64::from(output_len)) % WORDS.len() as u64;
+            return GeneratorState { digest, output_len, word: word as u32, offset: 0, ended, ..state };
         }
-        State { digest, run, offset: said as u32, ended, ..state }
+        GeneratorState { digest, output_len, offset: next_offset as u32, ended, ..state }
     }
 }
 
@@ -102,25 +96,25 @@ fn mix(a: u64, b: u64) -> u64 {
     (folded ^ (folded >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-impl State {
-    /// Bytes of one state.
+impl GeneratorState {
+    /// Serialized size.
     pub(super) const BYTES: usize = 32;
 
     pub(super) fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..8].copy_from_slice(&self.digest.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.anchor.to_le_bytes());
-        for (place, value) in bytes[16..].chunks_exact_mut(4).zip([self.run, self.word, self.offset, self.ended]) {
-            place.copy_from_slice(&value.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.seed.to_le_bytes());
+        for (chunk, value) in bytes[16..].chunks_exact_mut(4).zip([self.output_len, self.word, self.offset, self.ended]) {
+            chunk.copy_from_slice(&value.to_le_bytes());
         }
         bytes
     }
 
     pub(super) fn from_bytes(bytes: &[u8; Self::BYTES]) -> Self {
-        let long = |at: usize| (0..8).fold(0, |value, byte| value | u64::from(bytes[at + byte]) << (8 * byte));
-        let short = |at: usize| long(at) as u32;
-        let (run, word, offset) = (short(16), short(20), short(24));
-        let ended = (long(24) >> 32) as u32;
-        Self { digest: long(0), anchor: long(8), run, word, offset, ended }
+        let read_u64 = |start: usize| (0..8).fold(0, |value, byte| value | u64::from(bytes[start + byte]) << (8 * byte));
+        let read_u32 = |start: usize| read_u64(start) as u32;
+        let (output_len, word, offset) = (read_u32(16), read_u32(20), read_u32(24));
+        let ended = (read_u64(24) >> 32) as u32;
+        Self { digest: read_u64(0), seed: read_u64(8), output_len, word, offset, ended }
     }
 }

@@ -1,6 +1,4 @@
-//! How long a step would take: a curve over what it computes.
-//!
-//! Called by the simulated backend for each step. Never: looks at a clock.
+//! Step latency models for the simulated engine.
 
 use std::time::Duration;
 
@@ -8,68 +6,66 @@ use serde::Deserialize;
 use serde::Serialize;
 use thiserror::Error;
 
-/// A curve and how much faster than it the engine runs.
+/// Predicts the duration of a simulated step.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Timing {
-    /// What a step takes on the machine described.
-    pub curve: Curve,
-    /// Divides everything; above 0. 1 is as on that machine.
+pub struct TimingModel {
+    /// Step latency on the modeled hardware.
+    pub curve: LatencyCurve,
+    /// Positive divisor applied to all durations.
     pub speedup: f64,
 }
 
-/// What a step takes, milliseconds.
+/// Step latency as a function of the batch.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Curve {
-    /// A sum over what is computed.
-    Terms(Terms),
-    /// A polynomial of prompt tokens plus one of cache use, as other simulators have it.
-    Polynomial(Polynomial),
+pub enum LatencyCurve {
+    /// Linear in tokens, attention pairs and sequences.
+    Terms(LinearCoefficients),
+    /// Quadratic in prefill tokens and KV cache utilization.
+    Polynomial(PolynomialCoefficients),
 }
 
-/// Constants of [`Curve::Terms`], milliseconds unless said otherwise; each finite and at least 0.
+/// Non-negative coefficients of [`LatencyCurve::Terms`], in milliseconds.
 ///
-/// A step takes `step + prefill_token · p + attention_million · a / 10⁶ + decode_sequence · d + context_token · c`,
-/// with p prefill tokens, a the (token, token before it) pairs among them, d decoding sequences and
-/// c the tokens in their contexts. The defaults are those of a model of about 8 billion parameters on one large GPU:
-/// 2,000 tokens of prompt take 48 ms, 64 sequences of 1,000 tokens decode in 12 ms.
+/// The defaults model about 8B parameters on one large GPU: a 2,000-token prefill takes 48 ms, and
+/// decoding 64 sequences of 1,000 tokens takes 12 ms.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Terms {
-    /// Every step that computes anything: launches and one pass over the weights.
+pub struct LinearCoefficients {
+    /// Fixed cost per step: kernel launches and one pass over the weights.
     pub step_ms: f64,
-    /// Each prompt token.
+    /// Cost per prefill token.
     pub prefill_token_ms: f64,
-    /// Each million pairs of a prompt token and a token before it.
+    /// Cost per million query-key pairs in prefill.
     pub attention_million_ms: f64,
-    /// Each sequence that decodes.
+    /// Cost per decoding sequence.
     pub decode_sequence_ms: f64,
-    /// Each token in the context of a sequence that decodes.
+    /// Cost per context token of a decoding sequence.
     pub context_token_ms: f64,
 }
 
-/// Constants of [`Curve::Polynomial`], constant first.
+/// Coefficients of [`LatencyCurve::Polynomial`], in milliseconds.
 ///
-/// A step takes `p₀ + p₁ t + p₂ t²` when it computes t > 0 prompt tokens, and besides the larger of 1 and
-/// `d₀ + d₁ u + d₂ u²` when sequences decode, with u the share of the cache that their contexts take up. The defaults are
-/// the polynomials published with NVIDIA Dynamo's mock engine (Apache-2.0), fitted there to one GPU.
+/// Prefilling `t > 0` tokens costs `p₀ + p₁ t + p₂ t²`. Decoding adds `max(1, d₀ + d₁ u + d₂ u²)`,
+/// where `u` is the fraction of the KV cache used by decoding sequences. The defaults are from
+/// NVIDIA Dynamo's mock engine (Apache-2.0), where they were fitted to one GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Polynomial {
+pub struct PolynomialCoefficients {
     /// p₀, p₁, p₂.
     pub prefill: [f64; 3],
     /// d₀, d₁, d₂.
     pub decode: [f64; 3],
 }
 
-impl Default for Timing {
+impl Default for TimingModel {
     fn default() -> Self {
-        Self { curve: Curve::Terms(Terms::default()), speedup: 1.0 }
+        Self { curve: LatencyCurve::Terms(LinearCoefficients::default()), speedup: 1.0 }
     }
 }
 
-impl Default for Terms {
+impl Default for LinearCoefficients {
     fn default() -> Self {
         Self {
             step_ms: 7.0,
@@ -81,83 +77,83 @@ impl Default for Terms {
     }
 }
 
-impl Default for Polynomial {
+impl Default for PolynomialCoefficients {
     fn default() -> Self {
         Self { prefill: [16.501_42, 1.518_344e-2, 4.209_989e-7], decode: [5.74, 54.01, -25.74] }
     }
 }
 
-/// A constant that makes no sense.
+/// A timing parameter is out of range.
 #[derive(Debug, Clone, PartialEq, Error)]
 #[error("timing {name} is {value}, it must be finite and {bound}")]
 pub struct TimingError {
-    /// Which.
+    /// Parameter name.
     pub name: &'static str,
-    /// Its value.
+    /// Rejected value.
     pub value: f64,
-    /// What would be right.
+    /// Allowed range.
     pub bound: &'static str,
 }
 
-/// What a step computes, as far as time is concerned.
+/// The batch statistics that determine step latency.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Work {
-    /// Prompt tokens.
+pub(super) struct StepWork {
     pub(super) prefill_tokens: usize,
-    /// (prompt token, token before it) pairs.
-    pub(super) pairs: f64,
-    /// Sequences that decode.
+    /// Query-key pairs in prefill.
+    pub(super) attention_pairs: f64,
+    /// Number of decoding sequences.
     pub(super) decodes: usize,
-    /// Tokens before the decoded ones.
+    /// Total context length of the decoding sequences.
     pub(super) context_tokens: usize,
-    /// Tokens that the cache holds when full.
+    /// KV cache capacity.
     pub(super) cache_tokens: usize,
 }
 
-impl Work {
-    /// One item more: `count` tokens from position `start` on.
+impl StepWork {
+    /// Adds a chunk of `count` tokens starting at position `start`.
     pub(super) fn add(&mut self, start: usize, count: usize) {
         if count == 1 && start > 0 {
             self.decodes += 1;
             self.context_tokens += start;
         } else {
             self.prefill_tokens += count;
-            self.pairs += count as f64 * (start as f64 + (count as f64 - 1.0) / 2.0);
+            self.attention_pairs += count as f64 * (start as f64 + (count as f64 - 1.0) / 2.0);
         }
     }
 }
 
-impl Timing {
-    /// The published polynomial at full speed.
+impl TimingModel {
+    /// Returns the timing of Dynamo's mock engine, without speedup.
     #[must_use]
-    pub fn published() -> Self {
-        Self { curve: Curve::Polynomial(Polynomial::default()), speedup: 1.0 }
+    pub fn dynamo_mocker() -> Self {
+        Self { curve: LatencyCurve::Polynomial(PolynomialCoefficients::default()), speedup: 1.0 }
     }
 
-    /// The same timing, if its constants make sense.
+    /// Validates all parameters.
     ///
     /// # Errors
-    /// The first constant that does not.
+    /// Reports the first parameter that is out of range.
     pub fn validated(self) -> Result<Self, TimingError> {
-        let positive: Vec<(&'static str, f64)> = match self.curve {
-            Curve::Terms(terms) => vec![
+        let non_negative: Vec<(&'static str, f64)> = match self.curve {
+            LatencyCurve::Terms(terms) => vec![
                 ("step_ms", terms.step_ms),
                 ("prefill_token_ms", terms.prefill_token_ms),
                 ("attention_million_ms", terms.attention_million_ms),
                 ("decode_sequence_ms", terms.decode_sequence_ms),
                 ("context_token_ms", terms.context_token_ms),
             ],
-            // The curvature of the decode polynomial may be negative; its value is never below 1 ms.
-            Curve::Polynomial(Polynomial { prefill: [p0, p1, p2], decode: [d0, ..] }) => {
+            // The curvature of the decode polynomial may be negative; its value is never below 1
+            // ms.
+            LatencyCurve::Polynomial(PolynomialCoefficients { prefill: [p0, p1, p2], decode: [d0, ..] }) => {
                 vec![("prefill[0]", p0), ("prefill[1]", p1), ("prefill[2]", p2), ("decode[0]", d0)]
             }
         };
-        for (name, value) in positive {
+        for (name, value) in non_negative {
             if !(0.0..=60_000.0).contains(&value) {
                 return Err(TimingError { name, value, bound: "0 to 60000" });
             }
         }
-        if let Curve::Polynomial(Polynomial { decode: [_, d1, d2], .. }) = self.curve {
+        if let LatencyCurve::Polynomial(PolynomialCoefficients { decode: [_, d1, d2], .. }) = self.curve {
             for (name, value) in [("decode[1]", d1), ("decode[2]", d2)] {
                 if !(-60_000.0..=60_000.0).contains(&value) {
                     return Err(TimingError { name, value, bound: "-60000 to 60000" });
@@ -170,49 +166,48 @@ impl Timing {
         Ok(self)
     }
 
-    /// What a prompt of `tokens` takes that is alone on an idle engine with steps of `step_tokens`.
+    /// Returns the time to prefill `tokens` on an idle engine in chunks of `chunk_size`.
     #[must_use]
-    pub fn prefill(&self, tokens: u64, step_tokens: u32) -> Duration {
+    pub fn prefill_time(&self, tokens: u64, chunk_size: u32) -> Duration {
         let (mut start, mut time) = (0, Duration::ZERO);
         while start < tokens {
-            let count = (tokens - start).min(u64::from(step_tokens.max(1)));
-            let pairs = count as f64 * (start as f64 + (count as f64 - 1.0) / 2.0);
-            time += self.step(Work { prefill_tokens: count as usize, pairs, ..Work::default() });
+            let count = (tokens - start).min(u64::from(chunk_size.max(1)));
+            let attention_pairs = count as f64 * (start as f64 + (count as f64 - 1.0) / 2.0);
+            time += self.step_time(StepWork { prefill_tokens: count as usize, attention_pairs, ..StepWork::default() });
             start += count;
         }
         time
     }
 
-    /// The time of one step.
-    pub(super) fn step(&self, work: Work) -> Duration {
+    pub(super) fn step_time(&self, work: StepWork) -> Duration {
         if work.prefill_tokens == 0 && work.decodes == 0 {
             return Duration::ZERO;
         }
-        let ms = match &self.curve {
-            Curve::Terms(terms) => terms.ms(&work),
-            Curve::Polynomial(polynomial) => polynomial.ms(&work),
+        let step_time_ms = match &self.curve {
+            LatencyCurve::Terms(terms) => terms.step_time_ms(&work),
+            LatencyCurve::Polynomial(polynomial) => polynomial.step_time_ms(&work),
         };
-        // Validated constants and bounded work: finite and far below the limit of a duration.
-        Duration::try_from_secs_f64(ms / 1e3 / self.speedup).unwrap_or(Duration::MAX)
+        // Validated coefficients and bounded batches cannot overflow a `Duration`.
+        Duration::try_from_secs_f64(step_time_ms / 1e3 / self.speedup).unwrap_or(Duration::MAX)
     }
 }
 
-impl Terms {
-    fn ms(&self, work: &Work) -> f64 {
+impl LinearCoefficients {
+    fn step_time_ms(&self, work: &StepWork) -> f64 {
         self.step_ms
             + self.prefill_token_ms * work.prefill_tokens as f64
-            + self.attention_million_ms * work.pairs / 1e6
+            + self.attention_million_ms * work.attention_pairs / 1e6
             + self.decode_sequence_ms * work.decodes as f64
             + self.context_token_ms * work.context_tokens as f64
     }
 }
 
-impl Polynomial {
-    fn ms(&self, work: &Work) -> f64 {
-        let at = |[c0, c1, c2]: [f64; 3], x: f64| c0 + x * (c1 + x * c2);
-        let prefill = if work.prefill_tokens == 0 { 0.0 } else { at(self.prefill, work.prefill_tokens as f64) };
-        let used = work.context_tokens as f64 / work.cache_tokens.max(1) as f64;
-        let decode = if work.decodes == 0 { 0.0 } else { at(self.decode, used.min(1.0)).max(1.0) };
+impl PolynomialCoefficients {
+    fn step_time_ms(&self, work: &StepWork) -> f64 {
+        let evaluate = |[c0, c1, c2]: [f64; 3], x: f64| c0 + x * (c1 + x * c2);
+        let prefill = if work.prefill_tokens == 0 { 0.0 } else { evaluate(self.prefill, work.prefill_tokens as f64) };
+        let utilization = work.context_tokens as f64 / work.cache_tokens.max(1) as f64;
+        let decode = if work.decodes == 0 { 0.0 } else { evaluate(self.decode, utilization.min(1.0)).max(1.0) };
         prefill + decode
     }
 }
@@ -222,13 +217,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_published_polynomial_gives_its_published_values() {
-        let ms = |work| Timing::published().step(work).as_secs_f64() * 1e3;
-        let prefill = |prefill_tokens| Work { prefill_tokens, ..Work::default() };
-        let decode = |context_tokens| Work { decodes: 8, context_tokens, cache_tokens: 1_000, ..Work::default() };
-        assert!((ms(prefill(2_048)) - 49.4).abs() < 0.1);
-        assert!((ms(prefill(8_192)) - 169.1).abs() < 0.1);
-        assert!((ms(decode(100)) - 10.9).abs() < 0.1);
-        assert!((ms(decode(900)) - 33.5).abs() < 0.1);
+    fn polynomial_matches_dynamo_reference_values() {
+        let step_time_ms = |work| TimingModel::dynamo_mocker().step_time(work).as_secs_f64() * 1e3;
+        let prefill = |prefill_tokens| StepWork { prefill_tokens, ..StepWork::default() };
+        let decode = |context_tokens| StepWork { decodes: 8, context_tokens, cache_tokens: 1_000, ..StepWork::default() };
+        assert!((step_time_ms(prefill(2_048)) - 49.4).abs() < 0.1);
+        assert!((step_time_ms(prefill(8_192)) - 169.1).abs() < 0.1);
+        assert!((step_time_ms(decode(100)) - 10.9).abs() < 0.1);
+        assert!((step_time_ms(decode(900)) - 33.5).abs() < 0.1);
     }
 }

@@ -1,6 +1,4 @@
-//! A tokenizer made by code: one token a byte, two special tokens, a chat template.
-//!
-//! Called when the simulated engine is loaded without a model file.
+//! Built-in byte-level tokenizer and ChatML template, used when no model file is given.
 
 use serde_json::Map;
 use serde_json::Value;
@@ -11,15 +9,14 @@ use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Begins a message.
 pub(super) const START: TokenId = 256;
-/// Ends a message and an answer.
+/// Ends a message and serves as the EOS token.
 pub(super) const END: TokenId = 257;
-/// Bytes and the two.
+/// 256 bytes plus two special tokens.
 pub(super) const VOCAB_SIZE: u32 = 258;
 
 const START_TEXT: &str = "<|im_start|>";
 const END_TEXT: &str = "<|im_end|>";
 
-/// Each message between the two special tokens, its role on the first line.
 const CHAT_TEMPLATE: &str = "{%- for message in messages -%}\
 {{ '<|im_start|>' ~ message.role ~ '\\n' ~ message.content ~ '<|im_end|>\\n' }}\
 {%- endfor -%}\
@@ -55,18 +52,18 @@ pub(super) fn byte_level() -> TokenizerBundle {
         bos_token: None,
         eos_token: Some(END_TEXT.to_owned()),
         add_bos: false,
-        drawing: Default::default(),
+        sampling_defaults: Default::default(),
     }
 }
 
-/// Every byte under the printable character that byte-level tokenizers write for it: visible Latin-1 bytes stand for
-/// themselves, the others for the characters from U+0100 on. Visible ones have the lowest ids.
+/// Builds the GPT-2 byte-to-character vocabulary. Printable Latin-1 bytes map to themselves and get
+/// the lowest IDs; the rest map to U+0100 onward.
 fn vocabulary() -> Map<String, Value> {
     let visible = |byte: &u8| matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff);
-    let shown = (0..=u8::MAX).filter(visible).map(char::from);
-    let hidden = (0..=u8::MAX).filter(|byte| !visible(byte)).zip('\u{100}'..).map(|(_, letter)| letter);
+    let printable = (0..=u8::MAX).filter(visible).map(char::from);
+    let remapped = (0..=u8::MAX).filter(|byte| !visible(byte)).zip('\u{100}'..).map(|(_, ch)| ch);
     let mut vocabulary: Map<String, Value> =
-        shown.chain(hidden).enumerate().map(|(id, letter)| (letter.to_string(), json!(id))).collect();
+        printable.chain(remapped).enumerate().map(|(id, ch)| (ch.to_string(), json!(id))).collect();
     vocabulary.insert(START_TEXT.to_owned(), json!(START));
     vocabulary.insert(END_TEXT.to_owned(), json!(END));
     vocabulary

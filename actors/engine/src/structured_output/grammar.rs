@@ -1,6 +1,4 @@
-//! A guide in the library's words. Pure.
-//!
-//! Called by `compile`.
+//! Converts structured output constraints to llguidance grammars.
 
 use std::fmt::Write;
 
@@ -8,55 +6,54 @@ use llguidance::api::TopLevelGrammar;
 use serde_json::Value;
 use serde_json::json;
 
-use starling_protocol::structured_output::Guide;
-use starling_protocol::structured_output::GuideError;
+use starling_protocol::structured_output::StructuredOutput;
+use starling_protocol::structured_output::StructuredOutputError;
 
-/// White space between the parts of JSON: a space, or a new line and its indentation. Models that may write any white space
-/// sometimes write nothing else.
-const SPACE: &str = r"\x20|\r?\n[\x20\t]{0,20}";
+/// Allows one space, or a newline with indentation. With unrestricted whitespace, models sometimes
+/// generate nothing else.
+const JSON_WHITESPACE: &str = r"\x20|\r?\n[\x20\t]{0,20}";
 
-/// The library reads options for a schema under this key.
-const OPTIONS: &str = "x-guidance";
+/// Schema key for llguidance options.
+const OPTIONS_KEY: &str = "x-guidance";
 
-pub(super) fn of(guide: &Guide) -> Result<TopLevelGrammar, GuideError> {
-    Ok(match guide {
-        Guide::Schema(text) => {
+pub(super) fn from_constraint(constraint: &StructuredOutput) -> Result<TopLevelGrammar, StructuredOutputError> {
+    Ok(match constraint {
+        StructuredOutput::Schema(text) => {
             let schema =
-                serde_json::from_str(text).map_err(|error| GuideError::Wrong(format!("it is no JSON: {error}")))?;
-            schema_of(schema)?
+                serde_json::from_str(text).map_err(|error| StructuredOutputError::Invalid(format!("schema is not valid JSON: {error}")))?;
+            from_schema(schema)?
         }
-        Guide::Object => schema_of(json!({"type": "object"}))?,
-        Guide::Regex(expression) => TopLevelGrammar::from_regex(expression),
-        Guide::Choice(texts) => {
-            let texts: Vec<String> = texts.iter().map(|text| literal(text)).collect();
-            TopLevelGrammar::from_regex(&format!("(?:{})", texts.join("|")))
+        StructuredOutput::Object => from_schema(json!({"type": "object"}))?,
+        StructuredOutput::Regex(pattern) => TopLevelGrammar::from_regex(pattern),
+        StructuredOutput::Choice(choices) => {
+            let choices: Vec<String> = choices.iter().map(|text| escape_regex(text)).collect();
+            TopLevelGrammar::from_regex(&format!("(?:{})", choices.join("|")))
         }
-        Guide::Grammar(text) => TopLevelGrammar::from_lark(text.clone()),
+        StructuredOutput::Grammar(text) => TopLevelGrammar::from_lark(text.clone()),
     })
 }
 
-fn schema_of(mut schema: Value) -> Result<TopLevelGrammar, GuideError> {
+fn from_schema(mut schema: Value) -> Result<TopLevelGrammar, StructuredOutputError> {
     match &mut schema {
         Value::Object(fields) => {
-            fields.entry(OPTIONS).or_insert_with(|| json!({"whitespace_pattern": SPACE}));
+            fields.entry(OPTIONS_KEY).or_insert_with(|| json!({"whitespace_pattern": JSON_WHITESPACE}));
         }
-        // Anything, or nothing.
-        Value::Bool(true) => schema = json!({OPTIONS: {"whitespace_pattern": SPACE}}),
-        Value::Bool(false) => return Err(GuideError::Wrong("the schema `false` allows nothing".to_owned())),
-        _ => return Err(GuideError::Wrong("a schema is an object".to_owned())),
+        // Boolean schemas accept every value or none.
+        Value::Bool(true) => schema = json!({OPTIONS_KEY: {"whitespace_pattern": JSON_WHITESPACE}}),
+        Value::Bool(false) => return Err(StructuredOutputError::Invalid("the schema `false` allows nothing".to_owned())),
+        _ => return Err(StructuredOutputError::Invalid("schema must be a JSON object".to_owned())),
     }
     Ok(TopLevelGrammar::from_json_schema(schema))
 }
 
-/// An expression that matches this text alone.
-fn literal(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut written, letter| {
-        if letter.is_alphanumeric() {
-            written.push(letter);
+fn escape_regex(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut escaped, ch| {
+        if ch.is_alphanumeric() {
+            escaped.push(ch);
         } else {
             // Writing to a string cannot fail.
-            write!(written, "\\x{{{:X}}}", u32::from(letter)).ok();
+            write!(escaped, "\\x{{{:X}}}", u32::from(ch)).ok();
         }
-        written
+        escaped
     })
 }

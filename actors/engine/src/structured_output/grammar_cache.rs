@@ -1,10 +1,8 @@
-//! Compiled guides of one model, shared by its engines.
+//! LRU cache of compiled grammars, shared by the engines of one model.
 //!
-//! Called by the worker before it hands a sequence over ([`Guides::prepare`]) and by the engine ([`Guides::begin`]), which finds the
-//! guide compiled then. The vocabulary is read when the first guide comes: that takes half a second, once.
-//! Never: compiles on the caller's stack, since the library goes as deep as a schema's references do.
-//! Bounds: [`KEPT_MAX`] compiled guides with [`KEPT_BYTES_MAX`] of text, the one used longest ago goes; one is compiled at a time and
-//! [`WAITING_MAX`] wait, within [`limits`]: a second at worst, mostly milliseconds; a mask within 60 ms at worst, mostly 50 µs.
+//! Grammars compile one at a time on a thread with a large stack, because llguidance recurses
+//! through schema references. The first compilation also builds the token trie (0.5 s). Compiling
+//! typically takes milliseconds and at worst 1 s; a mask typically takes 50 µs and at worst 60 ms.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -28,24 +26,24 @@ use llguidance::toktrie::TokRxInfo;
 use llguidance::toktrie::TokTrie;
 use starling_ids::TokenId;
 
-use super::Course;
+use super::GrammarMatcher;
 use super::grammar;
 use starling_protocol::model::ModelCard;
-use starling_protocol::structured_output::Guide;
-use starling_protocol::structured_output::GuideError;
+use starling_protocol::structured_output::StructuredOutput;
+use starling_protocol::structured_output::StructuredOutputError;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-const KEPT_MAX: usize = 32;
-/// Callers that may wait for the compiler; a thread each.
-const WAITING_MAX: usize = 16;
-/// Text that the kept guides were made from. Compiled, the worst takes a thousand times as much.
-const KEPT_BYTES_MAX: usize = 4 * starling_protocol::structured_output::BYTES_MAX;
+const MAX_ENTRIES: usize = 32;
+/// Each waiter blocks a thread.
+const MAX_WAITERS: usize = 16;
+/// Total source size of the cached grammars. The compiled form can be 1,000 times larger.
+const MAX_SOURCE_BYTES: usize = 4 * starling_protocol::structured_output::MAX_CONSTRAINT_BYTES;
 
-/// Memory that the system sets aside, of which only what is used is taken. A guide of [`starling_protocol::structured_output::BYTES_MAX`] needs up to 60 MB.
+/// Virtual size; only touched pages are committed. A maximum-size grammar needs up to 60 MB.
 const STACK_BYTES: usize = 512 << 20;
 
-/// How much work a guide may make. The library's own limits would let one mask take half a second.
-fn limits() -> ParserLimits {
+/// Tighter than llguidance's defaults, which allow a single mask to take 0.5 s.
+fn parser_limits() -> ParserLimits {
     ParserLimits {
         max_items_in_row: 1_000,
         initial_lexer_fuel: 500_000,
@@ -58,49 +56,49 @@ fn limits() -> ParserLimits {
     }
 }
 
-/// See the module.
-pub struct Guides {
+/// Compiles and caches structured output grammars for one model.
+pub struct GrammarCache {
     tokenizer_json: String,
     eos_ids: Vec<TokenId>,
     vocab_size: usize,
-    factory: OnceLock<Result<ParserFactory, GuideError>>,
-    /// Held while one is compiled.
-    compiling: Mutex<()>,
-    /// How many hold that or wait for it.
+    factory: OnceLock<Result<ParserFactory, StructuredOutputError>>,
+    compile_lock: Mutex<()>,
+    /// Threads holding or waiting for `compile_lock`.
     waiting: AtomicUsize,
-    /// The one used last at the end.
-    kept: Mutex<Vec<(Guide, Arc<Compiled>)>>,
+    /// Most recently used last.
+    entries: Mutex<Vec<(StructuredOutput, Arc<CompiledGrammar>)>>,
 }
 
-impl fmt::Debug for Guides {
+impl fmt::Debug for GrammarCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Guides({} kept)", lock(&self.kept).len())
+        write!(f, "GrammarCache({} entries)", lock(&self.entries).len())
     }
 }
 
-/// A guide at its beginning.
-pub(super) struct Compiled {
-    /// Never moved, so what it has learnt of its expressions is as small as it was.
-    fresh: Mutex<Matcher>,
-    /// Answers begin with a copy of this one and share what they learn with it.
+/// Matchers in a grammar's start state.
+pub(super) struct CompiledGrammar {
+    /// Never advanced, so its lazily built lexer tables stay minimal.
+    pristine: Mutex<Matcher>,
+    /// Cloned for each sequence. Clones share lexer tables.
     shared: Mutex<Matcher>,
 }
 
-impl Compiled {
+impl CompiledGrammar {
     pub(super) fn matcher(&self) -> Matcher {
         lock(&self.shared).clone()
     }
 
-    /// Forgets what was learnt: a bound on that was reached. Answers that run keep theirs.
-    pub(super) fn renew(&self) -> Matcher {
-        let fresh = lock(&self.fresh).deep_clone();
-        *lock(&self.shared) = fresh.clone();
-        fresh
+    /// Discards the shared lexer tables after they hit a limit. Running sequences keep the old
+    /// tables.
+    pub(super) fn reset(&self) -> Matcher {
+        let pristine = lock(&self.pristine).deep_clone();
+        *lock(&self.shared) = pristine.clone();
+        pristine
     }
 }
 
-impl Guides {
-    /// For a model with this tokenizer.
+impl GrammarCache {
+    /// Creates an empty cache for a model.
     #[must_use]
     pub fn new(bundle: &TokenizerBundle, card: &ModelCard) -> Self {
         Self {
@@ -108,123 +106,121 @@ impl Guides {
             eos_ids: card.eos_ids.clone(),
             vocab_size: card.vocab_size as usize,
             factory: OnceLock::new(),
-            compiling: Mutex::default(),
+            compile_lock: Mutex::default(),
             waiting: AtomicUsize::new(0),
-            kept: Mutex::default(),
+            entries: Mutex::default(),
         }
     }
 
-    /// Compiles a guide, if it is not kept already. Blocks for as long as that takes.
+    /// Compiles a grammar unless it is cached, blocking until done.
     ///
     /// # Errors
-    /// The library's reason why it cannot be followed.
-    pub fn prepare(&self, guide: &Guide) -> Result<(), GuideError> {
-        self.compiled(guide).map(drop)
+    /// Fails if the constraint is invalid or the compiler is overloaded.
+    pub fn precompile(&self, constraint: &StructuredOutput) -> Result<(), StructuredOutputError> {
+        self.get_or_compile(constraint).map(drop)
     }
 
-    /// Follows an answer that has said so much.
+    /// Creates a matcher that has consumed `output`.
     ///
     /// # Errors
-    /// As [`Guides::prepare`], and when the answer does not follow the guide.
-    pub fn begin(&self, guide: &Guide, said: &[TokenId]) -> Result<Course, GuideError> {
-        Course::new(self.compiled(guide)?, said)
+    /// Fails like [`Self::precompile`], or if `output` violates the grammar.
+    pub fn create_matcher(&self, constraint: &StructuredOutput, output: &[TokenId]) -> Result<GrammarMatcher, StructuredOutputError> {
+        GrammarMatcher::new(self.get_or_compile(constraint)?, output)
     }
 
-    fn compiled(&self, guide: &Guide) -> Result<Arc<Compiled>, GuideError> {
-        guide.check()?;
-        if let Some(known) = self.known(guide) {
-            return Ok(known);
+    fn get_or_compile(&self, constraint: &StructuredOutput) -> Result<Arc<CompiledGrammar>, StructuredOutputError> {
+        constraint.validate()?;
+        if let Some(cached) = self.lookup(constraint) {
+            return Ok(cached);
         }
-        let _place = Place::take(&self.waiting)?;
-        let _one = lock(&self.compiling);
-        // Another one may have waited for the same.
-        if let Some(known) = self.known(guide) {
-            return Ok(known);
+        let _permit = CompilePermit::try_acquire(&self.waiting)?;
+        let _guard = lock(&self.compile_lock);
+        // Another thread may have compiled this grammar in the meantime.
+        if let Some(cached) = self.lookup(constraint) {
+            return Ok(cached);
         }
-        let compiled = Arc::new(deep(|| self.compile(guide))?);
-        let mut kept = lock(&self.kept);
-        kept.push((guide.clone(), compiled.clone()));
-        while kept.len() > KEPT_MAX || kept.iter().map(|(guide, _)| guide.bytes()).sum::<usize>() > KEPT_BYTES_MAX {
-            kept.remove(0);
+        let compiled = Arc::new(run_on_large_stack(|| self.compile(constraint))?);
+        let mut entries = lock(&self.entries);
+        entries.push((constraint.clone(), compiled.clone()));
+        while entries.len() > MAX_ENTRIES || entries.iter().map(|(constraint, _)| constraint.size_bytes()).sum::<usize>() > MAX_SOURCE_BYTES {
+            entries.remove(0);
         }
         Ok(compiled)
     }
 
-    fn known(&self, guide: &Guide) -> Option<Arc<Compiled>> {
-        let mut kept = lock(&self.kept);
-        let at = kept.iter().position(|(known, _)| known == guide)?;
-        kept[at..].rotate_left(1);
-        kept.last().map(|(_, compiled)| compiled.clone())
+    fn lookup(&self, constraint: &StructuredOutput) -> Option<Arc<CompiledGrammar>> {
+        let mut entries = lock(&self.entries);
+        let index = entries.iter().position(|(cached, _)| cached == constraint)?;
+        entries[index..].rotate_left(1);
+        entries.last().map(|(_, compiled)| compiled.clone())
     }
 
-    fn compile(&self, guide: &Guide) -> Result<Compiled, GuideError> {
-        let factory = self.factory.get_or_init(|| self.factory()).as_ref().map_err(Clone::clone)?;
-        let parser = factory.create_parser(grammar::of(guide)?).map_err(|error| reason(&error))?;
-        let fresh = Matcher::new(Ok(parser));
-        let mut tried = fresh.deep_clone();
-        tried.compute_mask().map_err(|error| match tried.stop_reason() {
-            // Its first token is nowhere to be found.
-            llguidance::api::StopReason::NoExtensionBias => GuideError::Wrong("nothing can follow it".to_owned()),
-            _ => reason(&error),
+    fn compile(&self, constraint: &StructuredOutput) -> Result<CompiledGrammar, StructuredOutputError> {
+        let factory = self.factory.get_or_init(|| self.build_factory()).as_ref().map_err(Clone::clone)?;
+        let parser = factory.create_parser(grammar::from_constraint(constraint)?).map_err(|error| to_client_error(&error))?;
+        let pristine = Matcher::new(Ok(parser));
+        let mut warmed = pristine.deep_clone();
+        warmed.compute_mask().map_err(|error| match warmed.stop_reason() {
+            // No token can start the output.
+            llguidance::api::StopReason::NoExtensionBias => StructuredOutputError::Invalid("grammar matches nothing".to_owned()),
+            _ => to_client_error(&error),
         })?;
-        Ok(Compiled { fresh: Mutex::new(fresh), shared: Mutex::new(tried) })
+        Ok(CompiledGrammar { pristine: Mutex::new(pristine), shared: Mutex::new(warmed) })
     }
 
-    /// What the library must know of the model.
-    fn factory(&self) -> Result<ParserFactory, GuideError> {
+    fn build_factory(&self) -> Result<ParserFactory, StructuredOutputError> {
         let build = || {
             let tokenizer = serde_json::from_str(&self.tokenizer_json)?;
-            let mut words = token_bytes_from_tokenizer_json(&tokenizer)?;
-            // Some models have more numbers than tokens.
-            words.resize(self.vocab_size, Vec::new());
-            let first = self.eos_ids.first().copied().unwrap_or_default();
-            let trie = TokTrie::from(&TokRxInfo::new(words.len() as u32, first), &words);
+            let mut token_bytes = token_bytes_from_tokenizer_json(&tokenizer)?;
+            // Some models pad the vocabulary beyond the tokenizer's size.
+            token_bytes.resize(self.vocab_size, Vec::new());
+            let primary_eos = self.eos_ids.first().copied().unwrap_or_default();
+            let trie = TokTrie::from(&TokRxInfo::new(token_bytes.len() as u32, primary_eos), &token_bytes);
             let trie = if self.eos_ids.is_empty() { trie } else { trie.with_eos_tokens(&self.eos_ids) };
             let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
             let mut factory = ParserFactory::new_simple(&environment)?;
             factory.quiet();
-            *factory.limits_mut() = limits();
+            *factory.limits_mut() = parser_limits();
             Ok(factory)
         };
         catch_unwind(AssertUnwindSafe(build))
-            .map_err(|error| GuideError::Wrong(format!("this model's tokenizer cannot be guided: {}", reason(&error))))
+            .map_err(|error| StructuredOutputError::Invalid(format!("tokenizer does not support structured output: {}", to_client_error(&error))))
     }
 }
 
-/// One of those that wait for the compiler.
-struct Place<'a>(&'a AtomicUsize);
+/// A slot in the bounded compilation queue.
+struct CompilePermit<'a>(&'a AtomicUsize);
 
-impl<'a> Place<'a> {
-    fn take(waiting: &'a AtomicUsize) -> Result<Self, GuideError> {
-        let place = Self(waiting);
+impl<'a> CompilePermit<'a> {
+    fn try_acquire(waiting: &'a AtomicUsize) -> Result<Self, StructuredOutputError> {
+        let permit = Self(waiting);
         match waiting.fetch_add(1, Ordering::Relaxed) {
-            before if before < WAITING_MAX => Ok(place),
-            waiting => Err(GuideError::Busy { waiting, limit: WAITING_MAX }),
+            before if before < MAX_WAITERS => Ok(permit),
+            waiting => Err(StructuredOutputError::Busy { waiting, limit: MAX_WAITERS }),
         }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for CompilePermit<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Does it on a stack that is deep enough.
-fn deep<T: Send>(work: impl FnOnce() -> Result<T, GuideError> + Send) -> Result<T, GuideError> {
-    let no_thread = |error: std::io::Error| GuideError::NoMemory(format!("there is no memory to compile it: {error}"));
+fn run_on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, StructuredOutputError> + Send) -> Result<T, StructuredOutputError> {
+    let spawn_error = |error: std::io::Error| StructuredOutputError::OutOfMemory(format!("failed to spawn grammar compiler thread: {error}"));
     thread::scope(|scope| {
-        let builder = thread::Builder::new().name("guide".to_owned()).stack_size(STACK_BYTES);
-        let thread = builder.spawn_scoped(scope, work).map_err(no_thread)?;
-        thread.join().unwrap_or_else(|_| Err(GuideError::Wrong("the compiler panicked".to_owned())))
+        let builder = thread::Builder::new().name("grammar".to_owned()).stack_size(STACK_BYTES);
+        let thread = builder.spawn_scoped(scope, work).map_err(spawn_error)?;
+        thread.join().unwrap_or_else(|_| Err(StructuredOutputError::Invalid("grammar compiler panicked".to_owned())))
     })
 }
 
-/// What the library says, without what is for its own people: at most 300 characters of it.
-pub(super) fn reason(error: &impl ToString) -> GuideError {
-    let said = error.to_string();
-    let said = said.split("\n<").next().unwrap_or_default().trim();
-    GuideError::Wrong(said.chars().take(300).collect())
+/// Strips debug details from an llguidance error and truncates it to 300 characters.
+pub(super) fn to_client_error(error: &impl ToString) -> StructuredOutputError {
+    let message = error.to_string();
+    let message = message.split("\n<").next().unwrap_or_default().trim();
+    StructuredOutputError::Invalid(message.chars().take(300).collect())
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,8 +1,7 @@
-//! One answer's way through its guide: which tokens may come next.
+//! Per-sequence grammar matching and token masks.
 //!
-//! Called by the sampler's `Chooser`. A function of the answer's tokens alone. The library keeps what it learns of a guide's
-//! expressions for all answers that follow it, up to a bound; when that is reached, or another answer broke it, it is forgotten and
-//! the answer is followed again from its beginning. Never: chooses.
+//! Sequences with the same grammar share llguidance's bounded lexer tables. If those overflow or
+//! another sequence leaves them in an error state, the matcher resets them and replays its output.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,130 +10,131 @@ use llguidance::Matcher;
 use llguidance::toktrie::SimpleVob;
 use starling_ids::TokenId;
 
-use super::grammar_cache::Compiled;
-use super::grammar_cache::reason;
-use starling_protocol::structured_output::GuideError;
+use super::grammar_cache::CompiledGrammar;
+use super::grammar_cache::to_client_error;
+use starling_protocol::structured_output::StructuredOutputError;
 
-/// An answer of an engine that computes nothing begins to bring things to an end after so many tokens.
-const TALK: usize = 48;
+/// Output length at which the simulated engine starts closing open structures.
+const SIMULATED_OUTPUT_TOKENS: usize = 48;
 
-/// See the module.
+/// Tracks a sequence's position in a grammar and the tokens allowed next.
 #[derive(Clone)]
-pub struct Course {
-    compiled: Arc<Compiled>,
+pub struct GrammarMatcher {
+    compiled: Arc<CompiledGrammar>,
     matcher: Matcher,
-    said: Vec<TokenId>,
-    /// What may come next, as of the last [`Course::look`].
-    next: SimpleVob,
+    output: Vec<TokenId>,
+    /// Allowed tokens as of the last [`Self::update_mask`].
+    mask: SimpleVob,
 }
 
-impl fmt::Debug for Course {
+impl fmt::Debug for GrammarMatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Course({} tokens, {} may follow)", self.said.len(), self.next.num_set())
+        write!(f, "GrammarMatcher({} tokens, {} allowed)", self.output.len(), self.mask.num_set())
     }
 }
 
-impl Course {
-    pub(super) fn new(compiled: Arc<Compiled>, said: &[TokenId]) -> Result<Self, GuideError> {
+impl GrammarMatcher {
+    pub(super) fn new(compiled: Arc<CompiledGrammar>, output: &[TokenId]) -> Result<Self, StructuredOutputError> {
         let matcher = compiled.matcher();
-        let mut course = Self { compiled, matcher, said: Vec::new(), next: SimpleVob::new() };
-        said.iter().for_each(|token| course.accept(*token));
-        course.look(&[]).map_err(|error| match said {
+        let mut this = Self { compiled, matcher, output: Vec::new(), mask: SimpleVob::new() };
+        output.iter().for_each(|token| this.accept(*token));
+        this.update_mask(&[]).map_err(|error| match output {
             [] => error,
-            _ => GuideError::Wrong(format!("the answer so far does not follow it: {error}")),
+            _ => StructuredOutputError::Invalid(format!("resumed output does not match the grammar: {error}")),
         })?;
-        Ok(course)
+        Ok(this)
     }
 
-    /// Takes note of a token.
+    /// Advances the matcher by one token.
     pub fn accept(&mut self, token: TokenId) {
-        self.said.push(token);
+        self.output.push(token);
         if !self.matcher.is_stopped() {
-            // What went wrong is seen by the next look.
+            // The next `update_mask` reports any error.
             self.matcher.consume_token(token).ok();
         }
     }
 
-    /// Finds what may come next. An answer that may end may go on with an end token, a complete one must. Tokens of `held` may
-    /// not, unless nothing else can.
+    /// Computes the allowed next tokens. EOS is allowed in accepting states. `suppressed` tokens
+    /// are masked unless no other token is allowed.
     ///
     /// # Errors
-    /// The answer does not follow the guide, or the guide takes too much work from here on.
-    pub fn look(&mut self, held: &[TokenId]) -> Result<(), GuideError> {
-        let next = self.matcher.compute_mask_or_eos();
-        self.next = match next {
-            Ok(next) => next,
-            Err(_) => self.again()?,
+    /// Fails if the output violates the grammar or a parser limit is exceeded.
+    pub fn update_mask(&mut self, suppressed: &[TokenId]) -> Result<(), StructuredOutputError> {
+        let mask = self.matcher.compute_mask_or_eos();
+        self.mask = match mask {
+            Ok(mask) => mask,
+            Err(_) => self.reset_and_replay()?,
         };
-        let held: Vec<TokenId> = held.iter().copied().filter(|token| self.allows(*token)).collect();
-        held.iter().for_each(|token| self.next.disallow_token(*token));
-        if self.next.is_zero() {
-            held.iter().for_each(|token| self.next.allow_token(*token));
+        let suppressed: Vec<TokenId> = suppressed.iter().copied().filter(|token| self.allows(*token)).collect();
+        suppressed.iter().for_each(|token| self.mask.disallow_token(*token));
+        if self.mask.is_zero() {
+            suppressed.iter().for_each(|token| self.mask.allow_token(*token));
         }
         Ok(())
     }
 
-    /// Follows the answer from its beginning, with nothing learnt.
-    fn again(&mut self) -> Result<SimpleVob, GuideError> {
-        self.matcher = self.compiled.renew();
-        let followed = self.matcher.consume_tokens(&self.said).and_then(|()| self.matcher.compute_mask_or_eos());
-        followed.map_err(|error| reason(&error))
+    fn reset_and_replay(&mut self) -> Result<SimpleVob, StructuredOutputError> {
+        self.matcher = self.compiled.reset();
+        let result = self.matcher.consume_tokens(&self.output).and_then(|()| self.matcher.compute_mask_or_eos());
+        result.map_err(|error| to_client_error(&error))
     }
 
     /// Whether a token may come next.
     #[must_use]
     pub fn allows(&self, token: TokenId) -> bool {
-        (token as usize) < self.next.len() && self.next.is_allowed(token)
+        (token as usize) < self.mask.len() && self.mask.is_allowed(token)
     }
 
-    /// Makes the tokens impossible that may not come next.
+    /// Sets the logits of disallowed tokens to -∞.
     pub fn apply(&self, logits: &mut [f32]) {
-        let words = self.next.as_slice().iter().copied().chain(std::iter::repeat(0));
-        for (logits, word) in logits.chunks_mut(u32::BITS as usize).zip(words) {
-            match word {
+        let mask_chunks = self.mask.as_slice().iter().copied().chain(std::iter::repeat(0));
+        for (logits, bits) in logits.chunks_mut(u32::BITS as usize).zip(mask_chunks) {
+            match bits {
                 0 => logits.fill(f32::NEG_INFINITY),
                 u32::MAX => {}
                 _ => {
-                    let barred = logits.iter_mut().enumerate().filter(|(bit, _)| word >> bit & 1 == 0);
-                    barred.for_each(|(_, logit)| *logit = f32::NEG_INFINITY);
+                    let masked = logits.iter_mut().enumerate().filter(|(bit, _)| bits >> bit & 1 == 0);
+                    masked.for_each(|(_, logit)| *logit = f32::NEG_INFINITY);
                 }
             }
         }
     }
 
-    /// What an engine says that computes nothing and would say `own`: words where there is room for them, and what brings the
-    /// answer to its end after [`TALK`] tokens.
+    /// Picks an allowed token for a simulated engine. Prefers `proposed`, and steers toward
+    /// completion once the output is long enough.
     #[must_use]
-    pub fn plain(&self, own: TokenId) -> TokenId {
-        let Ok(environment) = self.matcher.tok_env() else { return own };
+    pub fn simulate_token(&self, proposed: TokenId) -> TokenId {
+        let Ok(environment) = self.matcher.tok_env() else { return proposed };
         let trie = environment.tok_trie();
         let text = |token: TokenId| trie.token(token);
-        if self.allows(own) && !text(own).starts_with(b" ") {
-            return own;
+        if self.allows(proposed) && !text(proposed).starts_with(b" ") {
+            return proposed;
         }
-        let (early, own_allowed) = (self.said.len() < TALK, self.allows(own).then_some(own));
-        let sign = |sign: &[u8]| trie.token_id_at_bytes(sign).filter(|token| self.allows(*token));
-        let end = || trie.eos_tokens().iter().copied().find(|token| self.allows(*token));
-        let next = if early {
-            sign(b"\"").or_else(|| sign(b",")).or(own_allowed).or_else(end)
+        let (keep_open, allowed_proposal) = (self.output.len() < SIMULATED_OUTPUT_TOKENS, self.allows(proposed).then_some(proposed));
+        let allowed_token = |bytes: &[u8]| trie.token_id_at_bytes(bytes).filter(|token| self.allows(*token));
+        let eos = || trie.eos_tokens().iter().copied().find(|token| self.allows(*token));
+        let preferred = if keep_open {
+            allowed_token(b"\"").or_else(|| allowed_token(b",")).or(allowed_proposal).or_else(eos)
         } else {
-            // Any letter may come inside a text, and there a bracket ends nothing.
-            let inside = sign(b"q").is_some();
-            let closes = || [b"}", b"]", b","].into_iter().find_map(|text| sign(text)).filter(|_| !inside);
-            end().or_else(|| sign(b"\"")).or_else(closes).or(own_allowed)
+            // If an arbitrary letter is allowed, the output is inside a string, where brackets
+            // close nothing.
+            let in_string = allowed_token(b"q").is_some();
+            let closing_token = || [b"}", b"]", b","].into_iter().find_map(|text| allowed_token(text)).filter(|_| !in_string);
+            eos().or_else(|| allowed_token(b"\"")).or_else(closing_token).or(allowed_proposal)
         };
-        // Anything that says something: the first after its own.
-        let blank = |token: TokenId| text(token).iter().all(u8::is_ascii_whitespace);
-        let closes = |token: TokenId| early && matches!(text(token).first(), Some(b'}' | b']'));
-        next.or_else(|| self.first_from(own, |token| !blank(token) && !closes(token)))
-            .or_else(|| self.first_from(own, |token| !blank(token)))
-            .or_else(|| self.first_from(own, |_| true))
-            .unwrap_or(own)
+        // Fall back to the next allowed token, preferring non-whitespace.
+        let is_blank = |token: TokenId| text(token).iter().all(u8::is_ascii_whitespace);
+        let closes_early = |token: TokenId| keep_open && matches!(text(token).first(), Some(b'}' | b']'));
+        preferred.or_else(|| self.first_allowed_from(proposed, |token| !is_blank(token) && !closes_early(token)))
+            .or_else(|| self.first_allowed_from(proposed, |token| !is_blank(token)))
+            .or_else(|| self.first_allowed_from(proposed, |_| true))
+            .unwrap_or(proposed)
     }
 
-    /// The first token from `own` on, and round again, that may come next and fits.
-    fn first_from(&self, own: TokenId, fits: impl Fn(TokenId) -> bool) -> Option<TokenId> {
-        let next = || self.next.iter().filter(|token| fits(*token));
-        next().find(|token| *token >= own).or_else(|| next().next())
+    /// Returns the first allowed token at or after `proposed` that satisfies `predicate`, wrapping
+    /// around.
+    fn first_allowed_from(&self, proposed: TokenId, predicate: impl Fn(TokenId) -> bool) -> Option<TokenId> {
+        let candidates = || self.mask.iter().filter(|token| predicate(*token));
+        candidates().find(|token| *token >= proposed).or_else(|| candidates().next())
     }
 }

@@ -1,10 +1,9 @@
-//! Answers of a given form: JSON by a schema, an expression, a choice, a grammar.
+//! Structured output: constrains generation to a JSON schema, regex, choice list or grammar, using
+//! llguidance.
 //!
-//! A [`Guide`] is asked for; `grammar` says it in the library's words (llguidance), [`Guides`] compiles it once for a model and
-//! remembers that, and `course` follows one answer through it: which tokens may come next, and whether it may end. Called by the
-//! engine; the worker has a guide compiled before it hands the sequence over ([`Guides::prepare`]), off the engine's thread.
-//! Never: looks at probabilities, or remembers more of an answer than its tokens, so that one which goes on elsewhere goes on alike.
-//! Bounds: [`BYTES_MAX`] of text; those of `compile` on time and memory.
+//! [`GrammarCache`] compiles each constraint once per model, off the engine thread.
+//! [`GrammarMatcher`] computes one sequence's token masks. Masks depend only on the output tokens,
+//! so a migrated sequence continues identically.
 
 mod grammar_cache;
 mod matcher;
@@ -12,5 +11,5 @@ mod grammar;
 #[cfg(test)]
 mod tests;
 
-pub use grammar_cache::Guides;
-pub use matcher::Course;
+pub use grammar_cache::GrammarCache;
+pub use matcher::GrammarMatcher;

@@ -1,9 +1,11 @@
-//! Rejects regular expressions that are too expensive to parse, wherever they appear in a schema or grammar.
+//! Rejects regular expressions that are too expensive to parse, wherever they appear in a schema or
+//! grammar.
 //!
-//! llguidance's fuel limits apply only after parsing, and external engines may have no limits at all. Constructs are
-//! counted in the raw text, which overestimates but does not depend on an engine's regex syntax.
+//! llguidance's fuel limits apply only after parsing, and external engines may have no limits at
+//! all. Constructs are counted in the raw text, which overestimates but does not depend on an
+//! engine's regex syntax.
 
-use super::GuideError;
+use super::StructuredOutputError;
 
 /// Bounds recursion: deeply nested groups overflow llama.cpp's stack.
 const MAX_GROUPS: usize = 1_024;
@@ -12,12 +14,13 @@ const MAX_UNICODE_CLASSES: usize = 1_024;
 /// Case folding visits every code point of a class, which takes milliseconds for a large one.
 const MAX_CASE_INSENSITIVE_CLASSES: usize = 64;
 
-/// Checks a regex, or a schema or grammar that embeds some. `is_lark` also recognizes flags written as `/regex/i`.
-pub(super) fn check(text: &str, is_lark: bool) -> Result<(), GuideError> {
-    let limit = |needles: &[&str], max: usize, what: &str| {
+/// Checks a regex, or a schema or grammar that embeds some. `is_lark` also recognizes flags written
+/// as `/regex/i`.
+pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputError> {
+    let limit = |needles: &[&str], max: usize, construct: &str| {
         let count: usize = needles.iter().map(|needle| text.matches(needle).count()).sum();
         if count > max {
-            return Err(GuideError::Wrong(format!("{count} {what} exceed the limit of {max}; simplify the patterns")));
+            return Err(StructuredOutputError::Invalid(format!("{count} {construct} exceed the limit of {max}; simplify the patterns")));
         }
         Ok(())
     };
@@ -38,20 +41,20 @@ fn has_ignore_case_flag(text: &str, opener: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::structured_output::Guide;
+    use crate::structured_output::StructuredOutput;
 
     #[test]
     fn expensive_patterns_are_rejected_before_any_engine_parses_them() {
         let classes = r"\p{Any}".repeat(100);
-        for guide in [
-            Guide::Schema(format!(r#"{{"pattern":"{}a{}"}}"#, "(".repeat(9_000), ")".repeat(9_000))),
-            Guide::Regex(r"\w".repeat(9_000)),
-            Guide::Regex(format!("(?si){classes}")),
-            Guide::Grammar(format!("start: /{classes}/i")),
+        for constraint in [
+            StructuredOutput::Schema(format!(r#"{{"pattern":"{}a{}"}}"#, "(".repeat(9_000), ")".repeat(9_000))),
+            StructuredOutput::Regex(r"\w".repeat(9_000)),
+            StructuredOutput::Regex(format!("(?si){classes}")),
+            StructuredOutput::Grammar(format!("start: /{classes}/i")),
         ] {
-            assert!(guide.check().unwrap_err().to_string().contains("exceed the limit"));
+            assert!(constraint.validate().unwrap_err().to_string().contains("exceed the limit"));
         }
-        assert_eq!(Guide::Regex(r"(?i)[a-z]+@\w+".to_owned()).check(), Ok(()));
-        assert_eq!(Guide::Grammar(format!(r#"start: "/items" /{classes}/"#)).check(), Ok(()));
+        assert_eq!(StructuredOutput::Regex(r"(?i)[a-z]+@\w+".to_owned()).validate(), Ok(()));
+        assert_eq!(StructuredOutput::Grammar(format!(r#"start: "/items" /{classes}/"#)).validate(), Ok(()));
     }
 }

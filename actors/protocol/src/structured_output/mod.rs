@@ -1,4 +1,5 @@
-//! Structured output constraints, with the size and complexity checks that run before grammar compilation.
+//! Structured output constraints, with the size and complexity checks that run before grammar
+//! compilation.
 
 pub(crate) mod complexity;
 
@@ -6,55 +7,57 @@ use serde::Deserialize;
 use serde::Serialize;
 use thiserror::Error;
 
-/// Longest guide, bytes of all its texts.
-pub const BYTES_MAX: usize = 64 << 10;
+/// Maximum total size of a constraint's text.
+pub const MAX_CONSTRAINT_BYTES: usize = 64 << 10;
 
-/// What an answer must look like, as a whole. It may end where the form is complete, and ends when nothing more can follow.
+/// A constraint on the entire output. Generation may stop once the constraint is satisfied, and
+/// must stop when no token can follow.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Guide {
-    /// JSON by this schema, its text; properties come in the schema's order. White space between values is one space or a new line.
+pub enum StructuredOutput {
+    /// JSON matching this JSON Schema, with properties in schema order. Whitespace between values
+    /// is one space or a newline.
     Schema(String),
     /// Any JSON object.
     Object,
     /// Text that this regular expression matches from beginning to end.
     Regex(String),
-    /// One of these texts.
+    /// Exactly one of these strings.
     Choice(Vec<String>),
-    /// Text by a context-free grammar in Lark's notation. `%json {…}` in a rule stands for JSON by that schema.
+    /// Text matching this Lark grammar. `%json {…}` in a rule embeds a JSON Schema.
     Grammar(String),
 }
 
-/// Why a guide cannot be followed.
+/// Why a structured output constraint was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum GuideError {
-    /// The request is at fault: no other engine would do better.
+pub enum StructuredOutputError {
+    /// The constraint is invalid; retrying on another worker would not help.
     #[error("{0}")]
-    Wrong(String),
-    /// There was no memory to compile it; another worker may have some.
+    Invalid(String),
+    /// Compilation ran out of memory; another worker may succeed.
     #[error("{0}")]
-    NoMemory(String),
-    /// Too many wait for the compiler.
-    #[error("{waiting} guides wait to be compiled, the limit is {limit}")]
+    OutOfMemory(String),
+    /// The compilation queue is full.
+    #[error("{waiting} grammars are queued for compilation; the limit is {limit}")]
     Busy {
-        /// Now waiting.
+        /// Current queue length.
         waiting: usize,
-        /// The bound.
+        /// Maximum queue length.
         limit: usize,
     },
 }
 
-impl Guide {
+impl StructuredOutput {
     /// Checks the size and complexity limits.
     ///
     /// # Errors
-    /// What is too large, or missing.
-    pub fn check(&self) -> Result<(), GuideError> {
+    /// Fails if a limit is exceeded or the choice list is empty.
+    pub fn validate(&self) -> Result<(), StructuredOutputError> {
         if *self == Self::Choice(Vec::new()) {
-            return Err(GuideError::Wrong("there is nothing to choose from".to_owned()));
+            return Err(StructuredOutputError::Invalid("there is nothing to choose from".to_owned()));
         }
-        let bytes = self.bytes();
-        if bytes > BYTES_MAX {
-            return Err(GuideError::Wrong(format!("it has {bytes} bytes, at most {BYTES_MAX} are possible")));
+        let bytes = self.size_bytes();
+        if bytes > MAX_CONSTRAINT_BYTES {
+            return Err(StructuredOutputError::Invalid(format!("the constraint has {bytes} bytes; the limit is {MAX_CONSTRAINT_BYTES}")));
         }
         match self {
             Self::Schema(text) | Self::Regex(text) => complexity::check(text, false),
@@ -65,10 +68,10 @@ impl Guide {
 
     /// Size of the constraint text in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         match self {
             Self::Schema(text) | Self::Regex(text) | Self::Grammar(text) => text.len(),
-            // Each choice costs something, however short.
+            // The extra byte makes empty choices count toward the limit.
             Self::Choice(texts) => texts.iter().map(|text| text.len() + 1).sum(),
             Self::Object => 0,
         }

@@ -2,25 +2,25 @@
 
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
-use crate::policy::Choice;
+use crate::policy::Selection;
 use starling_protocol::disagg::KvSource;
-use crate::request::Ticket;
+use crate::request::ReservationId;
 
-/// What was decided; the reservation is held until it is released.
+/// A selected worker and the reservation held on it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Decision {
-    /// Names the reservation.
-    pub ticket: Ticket,
-    /// Who.
+pub struct RoutingDecision {
+    /// The reservation to release when the request ends.
+    pub reservation: ReservationId,
+    /// The worker that generates the output.
     pub worker: WorkerId,
-    /// In which life.
+    /// The worker's incarnation at selection time.
     pub incarnation: Incarnation,
-    /// Prefix blocks expected in its cache.
+    /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,
-    /// Prompt tokens that have to be computed for it, by that worker or by the one that computes its prompt; at least 1.
-    pub computed_tokens: u64,
-    /// Its cost and how many were as good.
-    pub choice: Choice,
-    /// Where its first blocks are to come from.
+    /// Prompt tokens to compute on this worker or the remote prefill worker; at least 1.
+    pub prefill_tokens: u64,
+    /// The policy's cost and tie count.
+    pub selection: Selection,
+    /// The peer that supplies the prompt's KV blocks, if any.
     pub source: Option<KvSource>,
 }

@@ -1,10 +1,8 @@
-//! From the queue to the workers: whoever is next goes where it is best for it now, while some worker has room.
+//! Dispatches queued requests to workers while capacity is available.
 //!
-//! Called by the router shard under its lock, and by the cluster simulator, whenever a reservation is given back, an account came or
-//! somebody came to wait. A request is bound to a worker here and not when it came: what the caches hold by then is known, and
-//! so is who else was given what. Pure. Bounds: in one go [`PASSED_MAX`] of a tenant are passed over and [`PASSED_ALL`] of all, beside
-//! those that wish for taken workers, of [`KINDS_MAX`] kinds of a tenant and twice [`KINDS_ALL`] of all; a tenant beyond its bound is set
-//! aside and the others go on. As many are looked up as [`crate::queue::ordering`] says for each that goes.
+//! Binding is late: a worker is selected at dispatch time, using current cache contents and load.
+//! Requests that no available worker can serve are skipped to avoid head-of-line blocking. Skips
+//! are bounded per pass, and a tenant that exceeds its bound is suspended for the rest of the pass.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,236 +10,237 @@ use std::time::Duration;
 
 use starling_ids::BlockHash;
 use starling_ids::WorkerId;
-use starling_kv::index::Holder;
+use starling_kv::index::CacheOwner;
 use starling_kv::index::Overlap;
 
-use crate::queue::Claim;
-use crate::queue::Entry;
-use crate::queue::Place;
-use crate::queue::Queue;
-use crate::queue::ordering::FRONT;
-use crate::queue::ordering::MORE;
-use crate::request::Ask;
-use super::decision::Decision;
-use super::model_router::Desk;
-use super::model_router::Takers;
+use crate::queue::QueueAttributes;
+use crate::queue::QueueEntry;
+use crate::queue::EntryId;
+use crate::queue::FairQueue;
+use crate::queue::ordering::RESCORE_HEAD;
+use crate::queue::ordering::RESCORE_WINDOW;
+use crate::request::SchedulingRequest;
+use super::decision::RoutingDecision;
+use super::model_router::ModelRouter;
+use super::model_router::AvailableBlocks;
 
-/// How long a request waits for a worker with KV blocks for all of its prompt.
-pub const KV_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a request waits for a worker with enough free KV blocks for its whole prompt.
+pub const KV_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Waiting requests of one tenant passed over in one go because no worker with room may have them.
-const PASSED_MAX: u32 = 8;
-/// The same of all tenants; then the go is over.
-const PASSED_ALL: u32 = 32;
-/// Kinds of one tenant's wishes for workers which are taken, of which one request is asked about in one go; all like it are
-/// passed over with it.
-const KINDS_MAX: usize = 64;
-/// The same of all tenants; beyond it, as many again of tenants that have none yet.
-const KINDS_ALL: usize = 128;
+/// Requests of one tenant that a pass may skip for lack of an available worker.
+const MAX_SKIPS_PER_TENANT: u32 = 8;
+/// Skipped requests of all tenants after which the pass ends.
+const MAX_SKIPS: u32 = 32;
+/// Blocked constraint groups tracked per tenant and pass. Requests with equal constraints form a
+/// group and share one capacity check.
+const MAX_GROUPS_PER_TENANT: usize = 64;
+/// Blocked groups of all tenants. A tenant's first group is accepted up to twice this limit.
+const MAX_GROUPS: usize = 128;
 
-/// With more workers than this fewer are looked at again, as each look runs down all of them; and fewer than [`FRONT`] kinds, as for
-/// each it is gone through them which of them take it.
-const WIDTH: usize = 1_024;
+/// Rescoring scans all workers, so above this count proportionally fewer requests and groups are
+/// rescored.
+const MAX_WORKERS_FOR_FULL_RESCORE: usize = 1_024;
 
-/// With fewer workers than this turns are few, and each goes by what the caches hold at that moment.
-const REMEMBERS: usize = 64;
+/// Below this worker count dispatches are infrequent enough to query the index every time.
+const MIN_WORKERS_FOR_HIT_CACHE: usize = 64;
 
-/// A request that can wait.
-pub trait Waits {
-    /// What it asks for.
-    fn ask(&self) -> Ask<'_>;
+/// A queue payload that can be routed.
+pub trait Schedulable {
+    /// Returns the inputs for worker selection.
+    fn scheduling_request(&self) -> SchedulingRequest<'_>;
 }
 
-/// What is known of the workers' caches.
-pub trait Caches {
-    /// Who holds leading blocks of a chain, and how many.
+/// The router's interface to the prefix index.
+pub trait CacheIndex {
+    /// Returns the prefix overlap of each cache with `chain`.
     fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap>;
-    /// Whose an overlap is; none when it left since.
-    fn who(&self, holder: Holder) -> Option<WorkerId>;
-    /// A prompt was given to a worker whose pool has so many blocks.
-    fn gave(&self, decision: &Decision, chain: &[BlockHash], blocks_max: u32);
+    /// Returns the worker that owns a cache, or `None` if the worker has left.
+    fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId>;
+    /// Records that a prompt was routed to a worker with a KV pool of `max_blocks`.
+    fn record_dispatch(&self, decision: &RoutingDecision, chain: &[BlockHash], max_blocks: u32);
 }
 
-/// One decision. `None` when no worker is left, or all are taken.
-pub fn decide(
-    desk: &mut Desk,
-    caches: &impl Caches,
-    ask: Ask<'_>,
-    waited: Duration,
+/// Selects and reserves a worker. Returns `None` if all workers are excluded or saturated.
+pub fn select_worker(
+    router: &mut ModelRouter,
+    caches: &impl CacheIndex,
+    request: SchedulingRequest<'_>,
+    queue_time: Duration,
     overlaps: &[Overlap],
     now: Duration,
-) -> Option<Decision> {
-    let ask = Ask { overdue: waited >= KV_PATIENCE, ..ask };
-    let decision = desk.decide_over(&ask, overlaps, |holder| caches.who(holder), now)?;
-    let blocks_max = desk.fleet().slot(&decision.worker).map_or(0, |slot| desk.fleet().places[slot].blocks);
-    caches.gave(&decision, ask.hashes, blocks_max);
+) -> Option<RoutingDecision> {
+    let request = SchedulingRequest { overdue: queue_time >= KV_WAIT_TIMEOUT, ..request };
+    let decision = router.select_from_overlaps(&request, overlaps, |owner| caches.resolve_owner(owner), now)?;
+    let max_blocks = router.workers().slot(&decision.worker).map_or(0, |slot| router.workers().limits[slot].kv_blocks);
+    caches.record_dispatch(&decision, request.hashes, max_blocks);
     Some(decision)
 }
 
-/// What a request brings to the queue beside `rights`, its tenant and class: at best the worker that holds most of it computes
-/// the rest.
-pub fn claim(desk: &mut Desk, caches: &impl Caches, ask: &Ask<'_>, overlaps: &[Overlap], rights: Claim) -> Claim {
-    let hit = overlaps.iter().map(|overlap| overlap.device).max().unwrap_or(0);
-    let hit_tokens = u64::from(hit) * u64::from(ask.block_tokens);
-    let miss_tokens = u64::from(ask.prompt_tokens).saturating_sub(hit_tokens).max(1);
-    let expected = desk.answer_expected(ask.answer_tokens_max).ceil() as u64 * u64::from(ask.choices.max(1));
-    let prefill = desk.prefill_expected(ask, overlaps, |holder| caches.who(holder));
-    Claim {
-        miss_tokens,
-        prefill: prefill.unwrap_or_default(),
-        cost_tokens: miss_tokens + expected.min(u64::from(ask.answer_tokens_max.max(1))),
-        ..rights
+/// Adds cost estimates to `base`, assuming that the request runs on the worker with the best cache
+/// hit.
+pub fn estimate_attributes(router: &mut ModelRouter, caches: &impl CacheIndex, request: &SchedulingRequest<'_>, overlaps: &[Overlap], base: QueueAttributes) -> QueueAttributes {
+    let hit_blocks = overlaps.iter().map(|overlap| overlap.device).max().unwrap_or(0);
+    let hit_tokens = u64::from(hit_blocks) * u64::from(request.block_size);
+    let uncached_tokens = u64::from(request.prompt_tokens).saturating_sub(hit_tokens).max(1);
+    let output_tokens = router.expected_output_tokens(request.max_output_tokens).ceil() as u64 * u64::from(request.num_choices.max(1));
+    let prefill = router.estimate_prefill_time(request, overlaps, |owner| caches.resolve_owner(owner));
+    QueueAttributes {
+        uncached_tokens,
+        prefill_time: prefill.unwrap_or_default(),
+        cost_tokens: uncached_tokens + output_tokens.min(u64::from(request.max_output_tokens.max(1))),
+        ..base
     }
 }
 
-/// What was passed over in one go.
+/// Counts the requests skipped in one dispatch pass.
 #[derive(Debug, Default)]
-struct Passed {
-    /// One of each kind of wishes that only taken workers fulfil.
-    kinds: Vec<Place>,
-    /// Kinds and other requests, by tenant.
+struct SkipTracker {
+    /// One representative of each constraint group whose workers are all saturated.
+    groups: Vec<EntryId>,
+    /// Blocked groups and individually skipped requests per tenant.
     tenants: HashMap<Arc<str>, (usize, u32)>,
-    /// Other requests of all tenants.
-    others: u32,
+    /// Individually skipped requests of all tenants.
+    num_skipped: u32,
 }
 
-impl Passed {
-    fn of(&self, tenant: &Arc<str>) -> (usize, u32) {
+impl SkipTracker {
+    fn tenant_counts(&self, tenant: &Arc<str>) -> (usize, u32) {
         self.tenants.get(tenant).copied().unwrap_or_default()
     }
 
-    /// Whether it may be asked for one more kind of wishes of this tenant.
-    fn may_ask(&self, tenant: &Arc<str>) -> bool {
-        let (own, all) = (self.of(tenant).0, self.kinds.len());
-        own < KINDS_MAX && all < KINDS_ALL || own == 0 && all < 2 * KINDS_ALL
+    fn can_add_group(&self, tenant: &Arc<str>) -> bool {
+        let (tenant_count, total) = (self.tenant_counts(tenant).0, self.groups.len());
+        tenant_count < MAX_GROUPS_PER_TENANT && total < MAX_GROUPS || tenant_count == 0 && total < 2 * MAX_GROUPS
     }
 
-    fn kind(&mut self, tenant: &Arc<str>, place: Place) {
-        self.kinds.push(place);
+    fn add_group(&mut self, tenant: &Arc<str>, entry_id: EntryId) {
+        self.groups.push(entry_id);
         self.tenants.entry(tenant.clone()).or_default().0 += 1;
     }
 
-    /// One that no worker with room may have. True when its tenant has had as many as it may.
-    fn other(&mut self, tenant: &Arc<str>) -> bool {
-        self.others += 1;
-        let own = &mut self.tenants.entry(tenant.clone()).or_default().1;
-        *own += 1;
-        *own >= PASSED_MAX
+    /// Returns whether the tenant has reached its skip limit.
+    fn record_skip(&mut self, tenant: &Arc<str>) -> bool {
+        self.num_skipped += 1;
+        let tenant_count = &mut self.tenants.entry(tenant.clone()).or_default().1;
+        *tenant_count += 1;
+        *tenant_count >= MAX_SKIPS_PER_TENANT
     }
 }
 
-/// Gives what is free to those whose turn it is, until nothing is. Each that went comes back with its decision.
-pub fn hand_out<T: Waits>(
-    queue: &mut Queue<T>,
-    desk: &mut Desk,
-    caches: &impl Caches,
+/// Dispatches requests in queue order until capacity runs out, and returns them with their
+/// decisions.
+pub fn dispatch_queued<T: Schedulable>(
+    queue: &mut FairQueue<T>,
+    router: &mut ModelRouter,
+    caches: &impl CacheIndex,
     now: Duration,
-) -> Vec<(Entry<T>, Decision)> {
-    let mut gone = Vec::new();
-    let mut passed = Passed::default();
-    // Once for each that goes, however many are passed over.
-    let mut look = true;
-    while !queue.is_empty() && passed.others < PASSED_ALL && desk.has_room(now) {
-        if std::mem::take(&mut look) {
-            look_again(queue, desk, caches, now);
+) -> Vec<(QueueEntry<T>, RoutingDecision)> {
+    let mut dispatched = Vec::new();
+    let mut skips = SkipTracker::default();
+    // Rescore once per dispatched request, not once per skip.
+    let mut needs_rescore = true;
+    while !queue.is_empty() && skips.num_skipped < MAX_SKIPS && router.has_capacity(now) {
+        if std::mem::take(&mut needs_rescore) {
+            rescore_queue(queue, router, caches, now);
         }
-        let Some(place) = queue.next(now) else { break };
-        if pass_over(queue, desk, place, now, &mut passed) {
+        let Some(entry_id) = queue.peek(now) else { break };
+        if skip_if_blocked(queue, router, entry_id, now, &mut skips) {
             continue;
         }
-        let Some(entry) = queue.get(place) else { break };
-        let ask = Ask { told: true, ..entry.payload.ask() };
-        let waited = now.saturating_sub(entry.since);
-        let overlaps = caches.overlaps(ask.hashes);
-        let Some(decision) = decide(desk, caches, ask, waited, &overlaps, now) else {
-            let tenant = entry.claim.tenant.clone();
-            if passed.other(&tenant) {
-                queue.set_aside(place);
+        let Some(entry) = queue.get(entry_id) else { break };
+        let request = SchedulingRequest { exclusions_recorded: true, ..entry.payload.scheduling_request() };
+        let queue_time = now.saturating_sub(entry.enqueued_at);
+        let overlaps = caches.overlaps(request.hashes);
+        let Some(decision) = select_worker(router, caches, request, queue_time, &overlaps, now) else {
+            let tenant = entry.attrs.tenant.clone();
+            if skips.record_skip(&tenant) {
+                queue.suspend_tenant(entry_id);
             }
-            queue.park(place);
+            queue.park(entry_id);
             continue;
         };
-        let Some(entry) = queue.take_for(place, decision.computed_tokens, now) else { break };
-        desk.waited(decision.ticket, waited, entry.held_back);
-        gone.push((entry, decision));
-        look = true;
+        let Some(entry) = queue.dequeue_with_cost(entry_id, decision.prefill_tokens, now) else { break };
+        router.record_queue_time(decision.reservation, queue_time, entry.queue_reason);
+        dispatched.push((entry, decision));
+        needs_rescore = true;
     }
-    queue.unpark();
-    gone
+    queue.unpark_all();
+    dispatched
 }
 
-/// Passes over one whose turn it is, when it wishes for workers that are taken, or its tenant was set aside.
-fn pass_over<T: Waits>(
-    queue: &mut Queue<T>,
-    desk: &mut Desk,
-    place: Place,
+/// Parks the request and returns `true` if its tenant is suspended or its constraints match only
+/// saturated workers.
+fn skip_if_blocked<T: Schedulable>(
+    queue: &mut FairQueue<T>,
+    router: &mut ModelRouter,
+    entry_id: EntryId,
     now: Duration,
-    passed: &mut Passed,
+    skips: &mut SkipTracker,
 ) -> bool {
-    let Some(entry) = queue.get(place) else { return false };
-    let tenant = entry.claim.tenant.clone();
-    // Set aside in another class, or its turn is for its age.
-    if passed.of(&tenant).1 >= PASSED_MAX {
-        queue.set_aside(place);
-        queue.park(place);
+    let Some(entry) = queue.get(entry_id) else { return false };
+    let tenant = entry.attrs.tenant.clone();
+    // A suspended tenant can still come up through another priority class or through aging.
+    if skips.tenant_counts(&tenant).1 >= MAX_SKIPS_PER_TENANT {
+        queue.suspend_tenant(entry_id);
+        queue.park(entry_id);
         return true;
     }
-    let ask = Ask { told: true, overdue: true, ..entry.payload.ask() };
-    if !ask.wishes.is_some_and(|wishes| wishes.limit()) {
+    let request = SchedulingRequest { exclusions_recorded: true, overdue: true, ..entry.payload.scheduling_request() };
+    if !request.constraints.is_some_and(|constraints| constraints.is_restricted()) {
         return false;
     }
-    // Room only shrinks in here: where there was none for one, there is none for those like it.
-    let known = passed.kinds.iter().filter_map(|place| queue.get(*place)).any(|one| alike(&one.payload.ask(), &ask));
-    if !known && passed.may_ask(&tenant) {
-        if desk.has_room_for(&ask, now) {
+    // Capacity only shrinks during a pass, so a blocked group stays blocked.
+    let is_blocked_group = skips.groups.iter().filter_map(|entry_id| queue.get(*entry_id)).any(|member| same_constraints(&member.payload.scheduling_request(), &request));
+    if !is_blocked_group && skips.can_add_group(&tenant) {
+        if router.has_capacity_for(&request, now) {
             return false;
         }
-        passed.kind(&tenant, place);
-    } else if !known {
-        queue.set_aside(place);
+        skips.add_group(&tenant, entry_id);
+    } else if !is_blocked_group {
+        queue.suspend_tenant(entry_id);
     }
-    queue.park(place);
+    queue.park(entry_id);
     true
 }
 
-/// Whether two may have the same workers.
-fn alike(one: &Ask<'_>, other: &Ask<'_>) -> bool {
-    one.wishes == other.wishes
-        && (one.choices, one.exclude, one.leaves) == (other.choices, other.exclude, other.leaves)
-        && one.origin == other.origin
-        && one.tenant_cap == other.tenant_cap
+/// Returns whether the same workers are eligible for both requests.
+fn same_constraints(a: &SchedulingRequest<'_>, b: &SchedulingRequest<'_>) -> bool {
+    a.constraints == b.constraints
+        && (a.num_choices, a.exclude, a.migration_source) == (b.num_choices, b.exclude, b.migration_source)
+        && a.origin == b.origin
+        && a.tenant_cap == b.tenant_cap
 }
 
-/// Puts those that may be next in order by what the caches hold now.
-fn look_again<T: Waits>(queue: &mut Queue<T>, desk: &mut Desk, caches: &impl Caches, now: Duration) {
-    let Some(turn) = queue.next(now) else { return };
-    let width = desk.fleet().width().max(1);
-    let most = (FRONT + MORE) * WIDTH / width.max(WIDTH);
-    // Who takes them is the same for all that are alike, nearly always for all.
-    let mut kinds: Vec<(Place, bool, Takers)> = Vec::new();
-    for place in queue.reconsidered(turn, most) {
-        let Some(entry) = queue.get(place) else { continue };
-        let ask = Ask { overdue: now.saturating_sub(entry.since) >= KV_PATIENCE, ..entry.payload.ask() };
-        let of_kind = |(one, overdue, _): &(Place, bool, Takers)| {
-            *overdue == ask.overdue && queue.get(*one).is_some_and(|one| alike(&one.payload.ask(), &ask))
+/// Reorders the requests near the head of the queue by their current cache hits.
+fn rescore_queue<T: Schedulable>(queue: &mut FairQueue<T>, router: &mut ModelRouter, caches: &impl CacheIndex, now: Duration) {
+    let Some(head) = queue.peek(now) else { return };
+    let num_slots = router.workers().num_slots().max(1);
+    let max_entries = (RESCORE_HEAD + RESCORE_WINDOW) * MAX_WORKERS_FOR_FULL_RESCORE / num_slots.max(MAX_WORKERS_FOR_FULL_RESCORE);
+    // Capacity is computed once per constraint group; usually there is only one.
+    let mut groups: Vec<(EntryId, bool, AvailableBlocks)> = Vec::new();
+    for entry_id in queue.rescore_candidates(head, max_entries) {
+        let Some(entry) = queue.get(entry_id) else { continue };
+        let request = SchedulingRequest { overdue: now.saturating_sub(entry.enqueued_at) >= KV_WAIT_TIMEOUT, ..entry.payload.scheduling_request() };
+        let in_group = |(member, overdue, _): &(EntryId, bool, AvailableBlocks)| {
+            *overdue == request.overdue && queue.get(*member).is_some_and(|member| same_constraints(&member.payload.scheduling_request(), &request))
         };
-        let known = kinds.iter().position(of_kind);
-        if known.is_none() && kinds.len() >= (FRONT * WIDTH / width).max(1) {
+        let existing_group = groups.iter().position(in_group);
+        if existing_group.is_none() && groups.len() >= (RESCORE_HEAD * MAX_WORKERS_FOR_FULL_RESCORE / num_slots).max(1) {
             continue;
         }
-        let at = known.unwrap_or_else(|| {
-            kinds.push((place, ask.overdue, desk.takers(&ask, now)));
-            kinds.len() - 1
+        let group_index = existing_group.unwrap_or_else(|| {
+            groups.push((entry_id, request.overdue, router.available_blocks(&request, now)));
+            groups.len() - 1
         });
-        let fresh = width < REMEMBERS || queue.seen(place, now).is_none();
-        let hits = fresh.then(|| desk.hits_of(&caches.overlaps(ask.hashes), |holder| caches.who(holder)));
-        let known = hits.as_ref().or_else(|| queue.seen(place, now));
-        let prefill = known.and_then(|hits| desk.prefill_among(&kinds[at].2, &ask, hits));
+        let needs_lookup = num_slots < MIN_WORKERS_FOR_HIT_CACHE || queue.cached_hits(entry_id, now).is_none();
+        let hits = needs_lookup.then(|| router.snapshot_hits(&caches.overlaps(request.hashes), |owner| caches.resolve_owner(owner)));
+        let current_hits = hits.as_ref().or_else(|| queue.cached_hits(entry_id, now));
+        let prefill = current_hits.and_then(|hits| router.min_prefill_time(&groups[group_index].2, &request, hits));
         if let Some(hits) = hits {
-            queue.see(place, hits, now);
+            queue.cache_hits(entry_id, hits, now);
         }
         if let Some(prefill) = prefill {
-            queue.judge(place, prefill);
+            queue.update_prefill_time(entry_id, prefill);
         }
     }
 }

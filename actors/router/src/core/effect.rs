@@ -3,41 +3,42 @@
 use std::time::Duration;
 
 use starling_ids::ModelId;
-use starling_protocol::decision::Receipt;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::model::VersionedModel;
 
-use super::decision::Decision;
+use super::decision::RoutingDecision;
 use super::input::RouteId;
-use crate::explain::regret::Regret;
-use crate::queue::Refusal;
-use crate::workers::rebalance::Shift;
+use crate::explain::regret::RegretStats;
+use crate::queue::QueueRejection;
+use crate::workers::rebalance::RebalancePlan;
 
 /// An event that the driver of a [`RouterCore`](super::RouterCore) delivers to a client or records.
 #[derive(Debug)]
 pub enum Effect {
     /// A worker was selected. Its capacity stays reserved until the route is released.
     Routed(RouteId, Assignment),
-    /// The request is waiting for capacity. `Routed` or `Rejected` follows unless the route is released first.
+    /// The request is waiting for capacity. `Routed` or `Rejected` follows unless the route is
+    /// released first.
     Queued(RouteId),
     /// The request was rejected and holds no resources.
     Rejected(RouteId, RouteRejection),
     /// The running request should migrate off its overloaded worker.
-    Migrate(RouteId, Shift),
+    Migrate(RouteId, RebalancePlan),
     /// A worker's circuit breaker opened.
     BreakerOpened,
     /// A worker's circuit breaker closed.
     BreakerClosed,
     /// A completed request updated the model's regret estimate.
-    RegretUpdated(ModelId, Regret),
+    RegretUpdated(ModelId, RegretStats),
 }
 
 /// A routing decision and its diagnostics.
 #[derive(Debug)]
 pub struct Assignment {
     /// The selected worker and KV source.
-    pub decision: Decision,
-    /// The decision record, if the request asked for it.
-    pub record: Option<Box<Receipt>>,
+    pub decision: RoutingDecision,
+    /// The decision record, if requested.
+    pub record: Option<Box<DecisionRecord>>,
     /// Time spent in the queue, or `None` if the request bypassed it.
     pub queue_time: Option<Duration>,
 }
@@ -59,5 +60,5 @@ pub enum RouteRejection {
     /// Every worker is excluded, or all are saturated and the request cannot be queued.
     NoWorkerAvailable,
     /// The queue shed the request or timed it out.
-    Queue(Refusal),
+    Queue(QueueRejection),
 }

@@ -6,12 +6,13 @@ use std::time::Duration;
 use starling_protocol::constraints::Labels;
 use starling_protocol::routing::RouteRequest;
 
-use super::dispatch::Waits;
-use crate::queue::Claim;
-use crate::request::Ask;
+use super::dispatch::Schedulable;
+use crate::queue::QueueAttributes;
+use crate::request::SchedulingRequest;
 use crate::tenant_slots::TenantCap;
 
-/// Identifies one routing attempt from submission to release. The driver assigns it and keeps it unique.
+/// Identifies one routing attempt from submission to release. The driver assigns it and keeps it
+/// unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RouteId(pub u64);
 
@@ -35,43 +36,43 @@ pub struct RouteInput {
 pub(super) struct PendingRoute {
     pub(super) id: RouteId,
     pub(super) input: RouteInput,
-    pub(super) block_tokens: u32,
+    pub(super) block_size: u32,
 }
 
 impl PendingRoute {
     /// Returns the request's queueing attributes, without cost estimates.
-    pub(super) fn base_claim(&self) -> Claim {
-        Claim {
+    pub(super) fn base_attributes(&self) -> QueueAttributes {
+        QueueAttributes {
             tenant: self.input.tenant.clone(),
             weight: self.input.request.weight.clamp(1, 1_000),
             priority: self.input.priority,
             deadline: self.input.deadline,
-            begun: self.input.request.begun,
-            ..Claim::default()
+            is_failover: self.input.request.is_resumed,
+            ..QueueAttributes::default()
         }
     }
 }
 
-impl Waits for PendingRoute {
-    fn ask(&self) -> Ask<'_> {
+impl Schedulable for PendingRoute {
+    fn scheduling_request(&self) -> SchedulingRequest<'_> {
         let request = &self.input.request;
-        Ask {
-            request: request.request,
+        SchedulingRequest {
+            id: request.request,
             prompt_tokens: request.prompt_tokens,
-            block_tokens: self.block_tokens,
+            block_size: self.block_size,
             hashes: &request.hashes,
-            choices: request.choices,
-            answer_tokens_max: request.answer_tokens_max,
-            answer_expected: 0.0,
+            num_choices: request.choices,
+            max_output_tokens: request.max_output_tokens,
+            expected_output_tokens: 0.0,
             session: request.session.as_deref(),
             exclude: &request.exclude,
             failed: &request.failed,
-            leaves: request.leaves.as_ref(),
-            told: false,
-            wishes: Some(&request.wishes),
+            migration_source: request.migrate_from.as_ref(),
+            exclusions_recorded: false,
+            constraints: Some(&request.constraints),
             origin: self.input.origin.as_ref(),
             overdue: false,
-            tenant_cap: request.wishes.tenant_slots_percent.map(|percent| TenantCap { tenant: &self.input.tenant, percent }),
+            tenant_cap: request.constraints.tenant_slots_percent.map(|percent| TenantCap { tenant: &self.input.tenant, percent }),
         }
     }
 }

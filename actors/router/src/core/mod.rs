@@ -1,7 +1,8 @@
 //! The state machine of one router shard.
 //!
-//! A driver (the shard actor or the trace simulator) feeds [`RouterCore`] requests, load reports and timer ticks, then
-//! drains the resulting [`Effect`]s. Time is an argument and the prefix index is read through [`Caches`].
+//! A driver (the shard actor or the trace simulator) feeds [`RouterCore`] requests, load reports
+//! and timer ticks, then drains the resulting [`Effect`]s. Time is an argument and the prefix index
+//! is read through [`CacheIndex`].
 
 pub mod decision;
 pub mod dispatch;
@@ -20,32 +21,32 @@ use starling_ids::ModelId;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
 use starling_kv::index::Overlap;
-use starling_protocol::decision::Receipt;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::VersionedModel;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RequestProgress;
 
 use crate::catalog::Catalog;
 use crate::policy::PolicyConfig;
 use crate::policy::PolicyError;
-use crate::queue::Queue;
+use crate::queue::FairQueue;
 use crate::queue::QueueConfig;
-use crate::queue::Reason;
-use crate::queue::Refusal;
-use crate::sharding::partitioning::Spread;
-use crate::sharding::partitioning::SpreadRule;
-use crate::stats::traffic::Seen;
-use crate::stats::traffic::SeenAll;
-use crate::workers::admission::HeldBack;
-use dispatch::Caches;
-use dispatch::Waits;
+use crate::queue::ShedReason;
+use crate::queue::QueueRejection;
+use crate::sharding::partitioning::PartitionScaler;
+use crate::sharding::partitioning::PartitionConfig;
+use crate::stats::traffic::TrafficCounters;
+use crate::stats::traffic::TrafficSnapshot;
+use crate::workers::admission::QueueReason;
+use dispatch::CacheIndex;
+use dispatch::Schedulable;
 pub use effect::Assignment;
 pub use effect::Effect;
 pub use effect::RouteRejection;
 use input::PendingRoute;
 pub use input::RouteId;
 pub use input::RouteInput;
-use model_registry::Desks;
+use model_registry::ModelRegistry;
 use route_table::RouteState;
 use route_table::RouteTable;
 
@@ -56,25 +57,26 @@ pub const QUEUE_TICK_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct RouterCore {
     catalog: Arc<Catalog>,
-    models: Desks,
-    queues: HashMap<VersionedModel, Queue<PendingRoute>>,
+    models: ModelRegistry,
+    queues: HashMap<VersionedModel, FairQueue<PendingRoute>>,
     queue_config: QueueConfig,
     routes: RouteTable,
-    partitions: HashMap<ModelId, Spread>,
-    traffic: HashMap<ModelId, Seen>,
+    partitions: HashMap<ModelId, PartitionScaler>,
+    traffic: HashMap<ModelId, TrafficCounters>,
     epoch: u64,
 }
 
 impl RouterCore {
-    /// Creates a router with no workers. Without `queue`, no admission thresholds apply and requests wait at the
-    /// workers instead. `seed` breaks ties and identifies this instance in [`Self::traffic`].
+    /// Creates a router with no workers. Without `queue`, no admission thresholds apply and
+    /// requests wait at the workers instead. `seed` breaks ties and identifies this instance in
+    /// [`Self::traffic`].
     ///
     /// # Errors
     /// Returns an error if `policy` is invalid.
     pub fn new(policy: PolicyConfig, queue: Option<QueueConfig>, seed: u64) -> Result<Self, PolicyError> {
-        let mut models = Desks::new(policy, seed)?;
+        let mut models = ModelRegistry::new(policy, seed)?;
         if let Some(queue) = &queue {
-            models = models.with_rooms(queue.rooms);
+            models = models.with_thresholds(queue.thresholds);
         }
         Ok(Self {
             catalog: Arc::default(),
@@ -103,78 +105,79 @@ impl RouterCore {
 
     /// Applies a worker's load report.
     pub fn update_load(&mut self, worker: &WorkerId, incarnation: Incarnation, received_at: Duration, report: &LoadReport) {
-        self.models.hear(worker, incarnation, received_at, report);
+        self.models.update_load(worker, incarnation, received_at, report);
     }
 
     /// Sets a worker's health. Unhealthy workers are selected only as a last resort.
     pub fn update_health(&mut self, worker: &WorkerId, is_healthy: bool) {
-        self.models.judge(worker, is_healthy);
+        self.models.update_health(worker, is_healthy);
     }
 
     /// Routes, queues or rejects a request. `overlaps` is the prefix index's result for its prompt.
     ///
-    /// A new request never bypasses a non-empty queue. Retries and failovers do, because they were dispatched before.
-    pub fn route(&mut self, id: RouteId, input: RouteInput, overlaps: &[Overlap], caches: &impl Caches, now: Duration) {
+    /// A new request never bypasses a non-empty queue. Retries and failovers do, because they were
+    /// dispatched before.
+    pub fn route(&mut self, id: RouteId, input: RouteInput, overlaps: &[Overlap], caches: &impl CacheIndex, now: Duration) {
         let model = input.request.model.clone();
-        let (Some(served), Some(router)) = (self.catalog.models.get(&model), self.models.desk(&model)) else {
+        let (Some(served), Some(router)) = (self.catalog.models.get(&model), self.models.router_mut(&model)) else {
             return self.routes.reject(id, RouteRejection::ModelNotServed(model));
         };
-        let route = PendingRoute { id, input, block_tokens: served.card.block_tokens };
+        let route = PendingRoute { id, input, block_size: served.card.block_size };
         let request = &route.input.request;
-        self.partitions.entry(model.name.clone()).or_default().decided();
+        self.partitions.entry(model.name.clone()).or_default().record_request();
         let traffic = self.traffic.entry(model.name.clone()).or_default();
-        let is_retry = request.begun || !request.exclude.is_empty();
-        let is_new = !is_retry && request.leaves.is_none();
+        let is_retry = request.is_resumed || !request.exclude.is_empty();
+        let is_new = !is_retry && request.migrate_from.is_none();
         if is_new && !request.best_effort {
-            traffic.arrived(request.prompt_tokens);
+            traffic.record_arrival(request.prompt_tokens);
         }
-        let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(Queue::is_empty);
+        let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(FairQueue::is_empty);
         if bypasses_queue
-            && (!request.best_effort || router.has_spare_capacity(&route.ask(), now))
-            && let Some(decision) = dispatch::decide(router, caches, route.ask(), Duration::ZERO, overlaps, now)
+            && (!request.best_effort || router.has_spare_capacity(&route.scheduling_request(), now))
+            && let Some(decision) = dispatch::select_worker(router, caches, route.scheduling_request(), Duration::ZERO, overlaps, now)
         {
             if is_new && request.best_effort {
-                traffic.arrived(request.prompt_tokens);
+                traffic.record_arrival(request.prompt_tokens);
             }
-            traffic.granted(request.hashes.len(), decision.hit_blocks);
+            traffic.record_dispatch(request.hashes.len(), decision.hit_blocks);
             return self.routes.assign(route, router, decision, None);
         }
         if request.best_effort {
             return self.routes.reject(id, RouteRejection::NoSpareCapacity);
         }
-        let has_candidate = router.anyone_for(&route.ask());
-        if has_candidate && request.may_wait {
-            let reason = if bypasses_queue { router.held_back() } else { HeldBack::Turn };
+        let has_candidate = router.has_eligible_worker(&route.scheduling_request());
+        if has_candidate && request.allow_queueing {
+            let reason = if bypasses_queue { router.queue_reason() } else { QueueReason::QueueNotEmpty };
             return self.enqueue(route, reason, overlaps, caches, now);
         }
-        let rejection = match request.wishes.limits().filter(|_| !has_candidate && request.failed.is_empty()) {
+        let rejection = match request.constraints.describe().filter(|_| !has_candidate && request.failed.is_empty()) {
             Some(constraints) => RouteRejection::UnsatisfiedConstraints { model: model.name, constraints },
             None => RouteRejection::NoWorkerAvailable,
         };
         self.routes.reject(id, rejection);
     }
 
-    fn enqueue(&mut self, mut route: PendingRoute, reason: HeldBack, overlaps: &[Overlap], caches: &impl Caches, now: Duration) {
+    fn enqueue(&mut self, mut route: PendingRoute, reason: QueueReason, overlaps: &[Overlap], caches: &impl CacheIndex, now: Duration) {
         let id = route.id;
         let request = &mut route.input.request;
         let model = request.model.clone();
-        let Some(router) = self.models.desk(&model) else {
+        let Some(router) = self.models.router_mut(&model) else {
             return self.routes.reject(id, RouteRejection::ModelNotServed(model));
         };
         // Workers that were only full may have capacity by the time the request is dispatched.
         request.exclude.clone_from(&request.failed);
-        let mut claim = dispatch::claim(router, caches, &route.ask(), overlaps, route.base_claim());
-        claim.has_capacity = router.has_room(now) && router.has_room_for(&route.ask(), now);
-        let queue = self.queues.entry(model.clone()).or_insert_with(|| Queue::new(self.queue_config.clone()));
-        let (position, displaced) = match queue.offer_held_back(claim, reason, route, now) {
+        let mut attrs = dispatch::estimate_attributes(router, caches, &route.scheduling_request(), overlaps, route.base_attributes());
+        attrs.has_capacity = router.has_capacity(now) && router.has_capacity_for(&route.scheduling_request(), now);
+        let queue = self.queues.entry(model.clone()).or_insert_with(|| FairQueue::new(self.queue_config.clone()));
+        let (entry_id, displaced) = match queue.enqueue_with_reason(attrs, reason, route, now) {
             Ok(admitted) => admitted,
-            Err((refusal, _)) => return self.routes.reject(id, RouteRejection::Queue(refusal)),
+            Err((rejection, _)) => return self.routes.reject(id, RouteRejection::Queue(rejection)),
         };
         if let Some(displaced) = displaced {
-            let refusal = Refusal { reason: Reason::Displaced, retry_after: queue.retry_after(&displaced.claim) };
-            self.routes.reject(displaced.payload.id, RouteRejection::Queue(refusal));
+            let rejection = QueueRejection { reason: ShedReason::Displaced, retry_after: queue.retry_after(&displaced.attrs) };
+            self.routes.reject(displaced.payload.id, RouteRejection::Queue(rejection));
         }
-        self.routes.states.insert(id, RouteState::Queued(model.clone(), position));
+        self.routes.states.insert(id, RouteState::Queued(model.clone(), entry_id));
         self.dispatch_queued(&model, caches, now);
         if let Some(RouteState::Queued(..)) = self.routes.states.get(&id) {
             self.routes.effects.push_back(Effect::Queued(id));
@@ -182,35 +185,35 @@ impl RouterCore {
     }
 
     /// Records a request's progress. Ignored unless the route holds a reservation.
-    pub fn record_progress(&mut self, id: RouteId, progress: RouteNote, now: Duration) {
+    pub fn record_progress(&mut self, id: RouteId, progress: RequestProgress, now: Duration) {
         let Some(&RouteState::Reserved(ref model, reservation)) = self.routes.states.get(&id) else { return };
-        if let RouteNote::Ended(outcome) = &progress {
-            self.traffic.entry(model.name.clone()).or_default().ended(outcome);
+        if let RequestProgress::Completed(outcome) = &progress {
+            self.traffic.entry(model.name.clone()).or_default().record_completion(outcome);
         }
-        let Some(router) = self.models.desk(model) else { return };
+        let Some(router) = self.models.router_mut(model) else { return };
         let effects = &mut self.routes.effects;
         match progress {
-            RouteNote::Admitted(number) => router.confirm(reservation, number),
-            RouteNote::Prefilled => effects.extend(router.prefilled(reservation).then_some(Effect::BreakerClosed)),
-            RouteNote::Failed => effects.extend(router.failed(reservation, now).then_some(Effect::BreakerOpened)),
-            RouteNote::Ended(outcome) => {
-                router.ended(reservation, outcome);
+            RequestProgress::Admitted(admission_seq) => router.confirm(reservation, admission_seq),
+            RequestProgress::Prefilled => effects.extend(router.record_first_token(reservation).then_some(Effect::BreakerClosed)),
+            RequestProgress::Failed => effects.extend(router.record_failure(reservation, now).then_some(Effect::BreakerOpened)),
+            RequestProgress::Completed(outcome) => {
+                router.record_outcome(reservation, outcome);
                 effects.push_back(Effect::RegretUpdated(model.name.clone(), router.regret()));
             }
         }
     }
 
-    /// Cancels a queued request, or frees a reservation and dispatches queued requests into the freed capacity.
-    /// Unknown routes are ignored.
-    pub fn release(&mut self, id: RouteId, caches: &impl Caches, now: Duration) {
+    /// Cancels a queued request, or frees a reservation and dispatches queued requests into the
+    /// freed capacity. Unknown routes are ignored.
+    pub fn release(&mut self, id: RouteId, caches: &impl CacheIndex, now: Duration) {
         match self.routes.states.remove(&id) {
-            Some(RouteState::Queued(model, position)) => {
+            Some(RouteState::Queued(model, entry_id)) => {
                 if let Some(queue) = self.queues.get_mut(&model) {
-                    queue.remove(position, now);
+                    queue.remove(entry_id, now);
                 }
             }
             Some(RouteState::Reserved(model, reservation)) => {
-                if let Some(router) = self.models.desk(&model) {
+                if let Some(router) = self.models.router_mut(&model) {
                     router.release(reservation);
                 }
                 self.dispatch_queued(&model, caches, now);
@@ -220,16 +223,17 @@ impl RouterCore {
     }
 
     /// Rejects expired requests and dispatches those that fit after catalog and load updates.
-    pub fn tick_queues(&mut self, caches: &impl Caches, now: Duration) {
+    pub fn tick_queues(&mut self, caches: &impl CacheIndex, now: Duration) {
         let mut backlogged = Vec::new();
         self.queues.retain(|model, queue| {
-            for (entry, refusal) in queue.expire(now) {
-                self.routes.reject(entry.payload.id, RouteRejection::Queue(refusal));
+            for (entry, rejection) in queue.expire(now) {
+                self.routes.reject(entry.payload.id, RouteRejection::Queue(rejection));
             }
-            let is_known = self.models.desk(model).is_some();
-            // Requests queued for a superseded version are rejected, so that the gateway can try another version.
+            let is_known = self.models.router_mut(model).is_some();
+            // Requests queued for a superseded version are rejected, so that the gateway can try
+            // another version.
             if !is_known || self.catalog.is_superseded(model) {
-                while let Some(entry) = queue.next(now).and_then(|position| queue.take(position, now)) {
+                while let Some(entry) = queue.peek(now).and_then(|entry_id| queue.dequeue(entry_id, now)) {
                     self.routes.reject(entry.payload.id, RouteRejection::ModelNotServed(model.clone()));
                 }
             }
@@ -243,62 +247,63 @@ impl RouterCore {
         }
     }
 
-    fn dispatch_queued(&mut self, model: &VersionedModel, caches: &impl Caches, now: Duration) {
+    fn dispatch_queued(&mut self, model: &VersionedModel, caches: &impl CacheIndex, now: Duration) {
         let Some(queue) = self.queues.get_mut(model).filter(|queue| !queue.is_empty()) else { return };
-        let Some(router) = self.models.desk(model) else { return };
+        let Some(router) = self.models.router_mut(model) else { return };
         let traffic = self.traffic.entry(model.name.clone()).or_default();
-        for (entry, decision) in dispatch::hand_out(queue, router, caches, now) {
-            let queue_time = now.saturating_sub(entry.since);
-            traffic.waits.add(queue_time.as_secs_f64() * 1e3);
-            traffic.granted(entry.payload.input.request.hashes.len(), decision.hit_blocks);
+        for (entry, decision) in dispatch::dispatch_queued(queue, router, caches, now) {
+            let queue_time = now.saturating_sub(entry.enqueued_at);
+            traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
+            traffic.record_dispatch(entry.payload.input.request.hashes.len(), decision.hit_blocks);
             self.routes.assign(entry.payload, router, decision, Some(queue_time));
         }
     }
 
-    /// Selects at most one request per model to migrate off a worker that is much slower than its peers.
+    /// Selects at most one request per model to migrate off a worker that is much slower than its
+    /// peers.
     pub fn rebalance(&mut self, now: Duration) {
-        for (model, reservation, shift) in self.models.rebalance(now) {
+        for (model, reservation, plan) in self.models.rebalance(now) {
             let selected = RouteState::Reserved(model, reservation);
             if let Some((id, _)) = self.routes.states.iter().find(|(_, state)| **state == selected) {
-                self.routes.effects.push_back(Effect::Migrate(*id, shift));
+                self.routes.effects.push_back(Effect::Migrate(*id, plan));
             }
         }
     }
 
-    /// Returns the partition count that each model's request rate calls for, and drops the counters of departed
-    /// models. Call once per [`WINDOW`](crate::sharding::partitioning::WINDOW).
-    pub fn update_partitions(&mut self, rule: SpreadRule, now: Duration) -> Vec<(ModelId, u32)> {
+    /// Returns the partition count that each model's request rate calls for, and drops the counters
+    /// of departed models. Call once per [`WINDOW`](crate::sharding::partitioning::WINDOW).
+    pub fn update_partitions(&mut self, config: PartitionConfig, now: Duration) -> Vec<(ModelId, u32)> {
         let catalog = &self.catalog;
         self.partitions.retain(|model, _| catalog.announced.contains(model));
         self.traffic.retain(|model, _| catalog.announced.contains(model));
         self.partitions
             .iter_mut()
-            .map(|(model, load)| (model.clone(), load.look(rule, catalog.parts_of(model), catalog.routers.len(), now)))
+            .map(|(model, scaler)| (model.clone(), scaler.update(config, catalog.num_partitions(model), catalog.routers.len(), now)))
             .collect()
     }
 
     /// Returns the retained decision records of a request.
     #[must_use]
-    pub fn explain(&self, request: RequestId) -> Vec<Receipt> {
+    pub fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         self.models.explain(request)
     }
 
     /// Returns up to `count` decision records with their model and age, newest first.
     #[must_use]
-    pub fn recent_decisions(&self, count: usize, now: Duration) -> Vec<(ModelId, Duration, Receipt)> {
-        let records = self.models.newest(count).into_iter();
+    pub fn recent_decisions(&self, count: usize, now: Duration) -> Vec<(ModelId, Duration, DecisionRecord)> {
+        let records = self.models.recent_decisions(count).into_iter();
         records.map(|(model, record)| (model, now.saturating_sub(record.at), record)).collect()
     }
 
     /// Returns each model's cumulative traffic counters and current queue depth.
     #[must_use]
-    pub fn traffic(&self) -> SeenAll {
+    pub fn traffic(&self) -> TrafficSnapshot {
         let models = self.traffic.iter().map(|(model, counters)| {
             let queues = self.queues.iter().filter(|(versioned, _)| versioned.name == *model);
             let depth: usize = queues.map(|(_, queue)| queue.len()).sum();
-            (model.clone(), Seen { waiting: u32::try_from(depth).unwrap_or(u32::MAX), ..counters.clone() })
+            (model.clone(), TrafficCounters { queue_depth: u32::try_from(depth).unwrap_or(u32::MAX), ..counters.clone() })
         });
-        SeenAll { life: self.epoch, models: models.collect() }
+        TrafficSnapshot { epoch: self.epoch, models: models.collect() }
     }
 
     /// Iterates over the queued routes in arbitrary order.
@@ -309,7 +314,7 @@ impl RouterCore {
     /// Returns the number of queued requests.
     #[must_use]
     pub fn num_queued(&self) -> usize {
-        self.queues.values().map(Queue::len).sum()
+        self.queues.values().map(FairQueue::len).sum()
     }
 
     /// Returns the number of requests that have been routed and not yet released.
@@ -318,15 +323,16 @@ impl RouterCore {
         self.routes.states.len() - self.num_queued()
     }
 
-    /// Returns the number of reservations on live workers. A request holds two during remote prefill.
+    /// Returns the number of reservations on live workers. A request holds two during remote
+    /// prefill.
     #[must_use]
     pub fn num_reservations(&self) -> usize {
-        self.models.reservations()
+        self.models.num_reservations()
     }
 
     /// Returns the number of workers whose circuit breaker is open or half-open.
     #[must_use]
     pub fn num_open_breakers(&self, now: Duration) -> usize {
-        self.models.cut_off(now)
+        self.models.num_open_breakers(now)
     }
 }

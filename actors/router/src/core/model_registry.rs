@@ -1,7 +1,7 @@
-//! One desk per model version, kept in step with the directory and with what the workers tell.
+//! Maintains one [`ModelRouter`] per model version, in sync with the catalog and load reports.
 //!
-//! Called by the router shard under its lock. Never: I/O, a clock. Bounds: one desk per model that has workers; one that
-//! lost its last worker keeps its receipts until the model is forgotten by the directory.
+//! A version that loses its last worker keeps its decision records while the model is still
+//! announced, up to [`MAX_RETIRED_VERSIONS`].
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -15,191 +15,185 @@ use starling_ids::WorkerId;
 
 use crate::catalog::Catalog;
 use crate::catalog::CatalogWorker;
-use super::model_router::Desk;
-use crate::request::Ticket;
-use crate::workers::table::Heard;
-use crate::workers::table::Places;
-use crate::workers::table::Standing;
+use super::model_router::ModelRouter;
+use crate::request::ReservationId;
+use crate::workers::table::ReportedLoad;
+use crate::workers::table::WorkerLimits;
+use crate::workers::table::WorkerHealth;
 use crate::policy::PolicyConfig;
 use crate::policy::PolicyError;
-use crate::workers::admission::Rooms;
-use crate::workers::rebalance::Shift;
-use starling_protocol::decision::Receipt;
+use crate::workers::admission::AdmissionThresholds;
+use crate::workers::rebalance::RebalancePlan;
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::VersionedModel;
 
-/// Versions without workers whose state is kept, for `starling why` and for requests that are still draining.
+/// Versions without workers whose state is kept, for `starling why` and for requests that are still
+/// draining.
 const MAX_RETIRED_VERSIONS: usize = 64;
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Desks {
+pub(super) struct ModelRegistry {
     policy: PolicyConfig,
     seed: u64,
-    rooms: Option<Rooms>,
-    desks: HashMap<VersionedModel, Desk>,
-    model_of: HashMap<WorkerId, VersionedModel>,
+    thresholds: Option<AdmissionThresholds>,
+    routers: HashMap<VersionedModel, ModelRouter>,
+    model_by_worker: HashMap<WorkerId, VersionedModel>,
     suspects: HashSet<WorkerId>,
     /// Versions without workers, oldest first.
     retired: VecDeque<VersionedModel>,
 }
 
-impl Desks {
-    /// Without a model. Two of different seeds break first ties differently.
-    ///
-    /// # Errors
-    /// When the policy cannot be composed.
+impl ModelRegistry {
+    /// Creates an empty registry, or fails if `policy` is invalid. `seed` breaks ties.
     pub(super) fn new(policy: PolicyConfig, seed: u64) -> Result<Self, PolicyError> {
         policy.build()?;
-        let (desks, model_of, suspects) = (HashMap::new(), HashMap::new(), HashSet::new());
-        Ok(Self { policy, seed, rooms: None, desks, model_of, suspects, retired: VecDeque::new() })
+        let (routers, model_by_worker, suspects) = (HashMap::new(), HashMap::new(), HashSet::new());
+        Ok(Self { policy, seed, thresholds: None, routers, model_by_worker, suspects, retired: VecDeque::new() })
     }
 
-    /// Desks made from now on decide nothing while every worker of theirs is taken by these bounds.
+    /// Sets the admission thresholds of routers created after this call.
     #[must_use]
-    pub(super) fn with_rooms(mut self, rooms: Rooms) -> Self {
-        self.rooms = Some(rooms);
+    pub(super) fn with_thresholds(mut self, thresholds: AdmissionThresholds) -> Self {
+        self.thresholds = Some(thresholds);
         self
     }
 
-    /// The desk of a model.
-    pub(super) fn desk(&mut self, model: &VersionedModel) -> Option<&mut Desk> {
-        self.desks.get_mut(model)
+    pub(super) fn router_mut(&mut self, model: &VersionedModel) -> Option<&mut ModelRouter> {
+        self.routers.get_mut(model)
     }
 
-    /// Running requests that should go on at another worker now: one of each model at most.
-    pub(super) fn rebalance(&mut self, now: Duration) -> Vec<(VersionedModel, Ticket, Shift)> {
-        let one = |(model, desk): (&VersionedModel, &mut Desk)| {
-            desk.rebalance(now).map(|(ticket, shift)| (model.clone(), ticket, shift))
+    /// Selects at most one running request per model to migrate.
+    pub(super) fn rebalance(&mut self, now: Duration) -> Vec<(VersionedModel, ReservationId, RebalancePlan)> {
+        let rebalance_model = |(model, router): (&VersionedModel, &mut ModelRouter)| {
+            router.rebalance(now).map(|(reservation, plan)| (model.clone(), reservation, plan))
         };
-        self.desks.iter_mut().filter_map(one).collect()
+        self.routers.iter_mut().filter_map(rebalance_model).collect()
     }
 
-    /// Reservations held.
     #[must_use]
-    pub(super) fn reservations(&self) -> usize {
-        self.desks.values().map(Desk::reservations).sum()
+    pub(super) fn num_reservations(&self) -> usize {
+        self.routers.values().map(ModelRouter::num_reservations).sum()
     }
 
-    /// Workers whose breaker is not closed.
+    /// Counts open and half-open circuit breakers.
     #[must_use]
-    pub(super) fn cut_off(&self, now: Duration) -> usize {
-        self.desks.values().map(|desk| desk.cut_off(now).count()).sum()
+    pub(super) fn num_open_breakers(&self, now: Duration) -> usize {
+        self.routers.values().map(|router| router.open_breakers(now).count()).sum()
     }
 
-    /// The last decisions about a request.
+    /// Returns the retained decision records of a request.
     #[must_use]
-    pub(super) fn explain(&self, request: RequestId) -> Vec<Receipt> {
-        self.desks.values().flat_map(|desk| desk.explain(request)).collect()
+    pub(super) fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
+        self.routers.values().flat_map(|router| router.explain(request)).collect()
     }
 
-    /// The newest `count` decisions of all models, newest first, each with its chosen candidate alone.
+    /// Returns up to `count` records, newest first, each with only its selected candidate.
     #[must_use]
-    pub(super) fn newest(&self, count: usize) -> Vec<(ModelId, Receipt)> {
-        let of = |(model, desk): (&VersionedModel, &Desk)| {
-            desk.newest().take(count).map(|one| (model.name.clone(), one)).collect()
+    pub(super) fn recent_decisions(&self, count: usize) -> Vec<(ModelId, DecisionRecord)> {
+        let model_records = |(model, router): (&VersionedModel, &ModelRouter)| {
+            router.recent_decisions().take(count).map(|record| (model.name.clone(), record)).collect()
         };
-        let mut all: Vec<(ModelId, Receipt)> = self.desks.iter().flat_map::<Vec<_>, _>(of).collect();
-        all.sort_by_key(|(_, receipt)| std::cmp::Reverse(receipt.at));
-        all.truncate(count);
-        all
+        let mut records: Vec<(ModelId, DecisionRecord)> = self.routers.iter().flat_map::<Vec<_>, _>(model_records).collect();
+        records.sort_by_key(|(_, record)| std::cmp::Reverse(record.at));
+        records.truncate(count);
+        records
     }
 
-    /// Takes over the directory.
+    /// Adds and removes routers and workers to match `catalog`.
     pub(super) fn sync(&mut self, catalog: &Catalog) {
-        self.suspects = catalog.workers().filter(|(_, worker)| worker.suspect).map(|(_, w)| w.id.clone()).collect();
-        self.dismiss(catalog);
+        self.suspects = catalog.workers().filter(|(_, worker)| worker.suspect).map(|(_, worker)| worker.id.clone()).collect();
+        self.remove_departed(catalog);
         for (model, served) in &catalog.models {
-            let desk = match self.desks.get_mut(model) {
-                Some(desk) => desk,
+            let router = match self.routers.get_mut(model) {
+                Some(router) => router,
                 None => {
-                    // Composed once before, so it can be composed.
+                    // `new` validated the policy.
                     let Ok(policy) = self.policy.build() else { continue };
-                    let mut desk = Desk::new(policy, self.seed);
-                    if let Some(rooms) = self.rooms {
-                        desk = desk.with_rooms(rooms);
+                    let mut router = ModelRouter::new(policy, self.seed);
+                    if let Some(thresholds) = self.thresholds {
+                        router = router.with_thresholds(thresholds);
                     }
-                    self.desks.entry(model.clone()).or_insert(desk)
+                    self.routers.entry(model.clone()).or_insert(router)
                 }
             };
             for worker in &served.workers {
-                let known = desk.fleet().slot(&worker.id).map(|slot| desk.fleet().standing[slot]);
-                let standing = match (worker.suspect, known) {
-                    (true, _) => Standing::Doubtful,
-                    (false, Some(Standing::Doubtful)) => Standing::Doubtful,
-                    (false, _) => Standing::Sound,
+                let current_health = router.workers().slot(&worker.id).map(|slot| router.workers().health[slot]);
+                let health = match (worker.suspect, current_health) {
+                    (true, _) => WorkerHealth::Suspect,
+                    (false, Some(WorkerHealth::Suspect)) => WorkerHealth::Suspect,
+                    (false, _) => WorkerHealth::Healthy,
                 };
-                desk.seat(&worker.id, worker.incarnation, places(worker), standing);
-                desk.set_labels(&worker.id, &worker.labels);
-                self.model_of.insert(worker.id.clone(), model.clone());
+                router.add_worker(&worker.id, worker.incarnation, worker_limits(worker), health);
+                router.set_labels(&worker.id, &worker.labels);
+                self.model_by_worker.insert(worker.id.clone(), model.clone());
             }
         }
     }
 
-    /// Takes a worker's account.
-    pub(super) fn hear(&mut self, worker: &WorkerId, incarnation: Incarnation, at: Duration, report: &LoadReport) {
-        let Some(desk) = self.model_of.get(worker).and_then(|model| self.desks.get_mut(model)) else { return };
-        let heard = Heard {
-            at,
+    pub(super) fn update_load(&mut self, worker: &WorkerId, incarnation: Incarnation, received_at: Duration, report: &LoadReport) {
+        let Some(router) = self.model_by_worker.get(worker).and_then(|model| self.routers.get_mut(model)) else { return };
+        let load = ReportedLoad {
+            received_at,
             running: report.load.running,
             waiting: report.load.waiting,
             prefill_tokens: report.load.prefill_tokens,
             blocks_pinned: report.load.blocks_pinned,
             admitted: report.admitted,
             rates: report.rates,
-            link: report.link,
+            link: report.transfer_rate,
             tiers: report.tiers,
         };
-        desk.hear(worker, incarnation, heard);
+        router.update_load(worker, incarnation, load);
     }
 
-    /// Takes over whether a worker is heard and works.
-    pub(super) fn judge(&mut self, worker: &WorkerId, sound: bool) {
+    /// A worker on a suspect node stays suspect regardless of `is_healthy`.
+    pub(super) fn update_health(&mut self, worker: &WorkerId, is_healthy: bool) {
         let suspect = self.suspects.contains(worker);
-        let standing = if sound && !suspect { Standing::Sound } else { Standing::Doubtful };
-        if let Some(desk) = self.model_of.get(worker).and_then(|model| self.desks.get_mut(model)) {
-            desk.set_standing(worker, standing);
+        let health = if is_healthy && !suspect { WorkerHealth::Healthy } else { WorkerHealth::Suspect };
+        if let Some(router) = self.model_by_worker.get(worker).and_then(|model| self.routers.get_mut(model)) {
+            router.set_health(worker, health);
         }
     }
 
-    /// Takes out who is not in the directory any more, or serves another model.
-    fn dismiss(&mut self, catalog: &Catalog) {
-        let serves: HashMap<&WorkerId, &VersionedModel> = catalog
+    /// Removes workers that left the catalog or switched models.
+    fn remove_departed(&mut self, catalog: &Catalog) {
+        let current_models: HashMap<&WorkerId, &VersionedModel> = catalog
             .models
             .iter()
-            .flat_map(|(model, served)| served.workers.iter().map(move |w| (&w.id, model)))
+            .flat_map(|(model, served)| served.workers.iter().map(move |worker| (&worker.id, model)))
             .collect();
-        let desks = &mut self.desks;
-        self.model_of.retain(|worker, model| {
-            let stays = serves.get(worker).is_some_and(|serving| *serving == model);
-            if !stays && let Some(desk) = desks.get_mut(model) {
-                desk.vacate(worker);
+        let routers = &mut self.routers;
+        self.model_by_worker.retain(|worker, model| {
+            let is_current = current_models.get(worker).is_some_and(|serving| *serving == model);
+            if !is_current && let Some(router) = routers.get_mut(model) {
+                router.remove_worker(worker);
             }
-            stays
+            is_current
         });
-        self.desks.retain(|model, _| catalog.announced.contains(&model.name) || catalog.models.contains_key(model));
+        self.routers.retain(|model, _| catalog.announced.contains(&model.name) || catalog.models.contains_key(model));
         self.evict_retired_versions(catalog);
     }
 
     fn evict_retired_versions(&mut self, catalog: &Catalog) {
-        self.retired.retain(|model| self.desks.contains_key(model) && !catalog.models.contains_key(model));
-        for model in self.desks.keys() {
+        self.retired.retain(|model| self.routers.contains_key(model) && !catalog.models.contains_key(model));
+        for model in self.routers.keys() {
             if !catalog.models.contains_key(model) && !self.retired.contains(model) {
                 self.retired.push_back(model.clone());
             }
         }
         for model in self.retired.drain(..self.retired.len().saturating_sub(MAX_RETIRED_VERSIONS)) {
-            self.desks.remove(&model);
+            self.routers.remove(&model);
         }
     }
 }
 
-fn places(worker: &CatalogWorker) -> Places {
-    Places {
-        sequences: worker.limits.sequences_max,
-        waiting: worker.limits.waiting_max,
-        step_tokens: worker.limits.batch_tokens_max,
-        blocks: worker.limits.kv_blocks,
+fn worker_limits(worker: &CatalogWorker) -> WorkerLimits {
+    WorkerLimits {
+        max_num_seqs: worker.limits.max_num_seqs,
+        max_waiting: worker.limits.max_waiting,
+        max_num_batched_tokens: worker.limits.max_num_batched_tokens,
+        kv_blocks: worker.limits.kv_blocks,
         role: worker.role,
     }
 }

@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use starling_protocol::model::VersionedModel;
 
-use super::decision::Decision;
+use super::decision::RoutingDecision;
 use super::effect::Assignment;
 use super::effect::Effect;
 use super::effect::RouteRejection;
 use super::input::PendingRoute;
 use super::input::RouteId;
-use super::model_router::Desk;
-use crate::queue::Place;
-use crate::request::Ticket;
+use super::model_router::ModelRouter;
+use crate::queue::EntryId;
+use crate::request::ReservationId;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RouteState {
-    Queued(VersionedModel, Place),
-    Reserved(VersionedModel, Ticket),
+    Queued(VersionedModel, EntryId),
+    Reserved(VersionedModel, ReservationId),
 }
 
 #[derive(Debug, Default)]
@@ -29,10 +29,10 @@ pub(super) struct RouteTable {
 }
 
 impl RouteTable {
-    pub(super) fn assign(&mut self, route: PendingRoute, router: &Desk, decision: Decision, queue_time: Option<Duration>) {
+    pub(super) fn assign(&mut self, route: PendingRoute, router: &ModelRouter, decision: RoutingDecision, queue_time: Option<Duration>) {
         let request = route.input.request;
-        let record = if request.wishes.receipt { router.receipt(decision.ticket).map(Box::new) } else { None };
-        self.states.insert(route.id, RouteState::Reserved(request.model, decision.ticket));
+        let record = if request.constraints.explain { router.decision_record(decision.reservation).map(Box::new) } else { None };
+        self.states.insert(route.id, RouteState::Reserved(request.model, decision.reservation));
         self.effects.push_back(Effect::Routed(route.id, Assignment { decision, record, queue_time }));
     }
 

@@ -1,133 +1,138 @@
-//! Whether another worker should compute a prompt, or give what it has of it: the joint choice of both.
+//! Plans disaggregated prefill and peer KV pulls after the policy has selected a worker.
 //!
-//! Called by [`crate::core::model_router`] once its policy has chosen. What computing a prompt costs elsewhere, moving its blocks, and
-//! waiting for a place here are added up in milliseconds and compared with computing it here. A prompt is computed for
-//! another worker only when one of the two has a role of its own; cached blocks are pulled between any two.
-//! Pure. Never: chooses a worker that failed this request, or two of the same.
+//! Remote prefill requires a dedicated role on at least one of the two workers. It is used if, in
+//! milliseconds:
+//!
+//! ```text
+//! remote = cost(prefill worker) + slot and KV wait(decode worker) + transfer + OVERHEAD_MS
+//! remote <= cost(selected worker) * DISAGG_COST_TOLERANCE + OVERHEAD_MS
+//! ```
+//!
+//! Cached blocks can be pulled between workers of any role. A worker that failed the request is
+//! never a source.
 
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 
-use peer_pull::Holders;
-use peer_pull::pull;
-use peer_pull::pull_elsewhere;
-use crate::workers::offloaded_hits::Reads;
+use peer_pull::PeerCandidates;
+use peer_pull::plan_pull;
+use peer_pull::plan_pull_to_alternative;
+use crate::workers::offloaded_hits::TierReads;
 use crate::workers::table::Slot;
-use crate::workers::table::Standing;
-use super::policy::Cost;
-use super::policy::Question;
-use starling_protocol::constraints::Wishes;
+use crate::workers::table::WorkerHealth;
+use super::policy::LatencyScorer;
+use super::policy::ScoringContext;
+use starling_protocol::constraints::RoutingConstraints;
 
-/// Fewer tokens to compute are computed where they are needed.
-pub const SHORT_TOKENS: u32 = 256;
-/// What a second worker costs besides: messages, tickets, the last tokens computed again.
+/// Prefills of fewer tokens always run locally.
+pub const MIN_TRANSFER_TOKENS: u32 = 256;
+/// Fixed cost of a transfer: messages, leases and recomputing the last tokens.
 const OVERHEAD_MS: f64 = 5.0;
-/// A worker with a role of its own is kept to it while that costs at most this many times as much.
-const ROLE_SLACK: f64 = 1.5;
-/// Where the first blocks of a request come from.
+/// Disaggregation is preferred up to this multiple of the local cost.
+const DISAGG_COST_TOLERANCE: f64 = 1.5;
+/// The peer that supplies a prompt's KV blocks.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Source {
-    /// From whom.
+pub struct KvSourcePlan {
+    /// The producer's slot.
     pub slot: Slot,
-    /// It computes the prompt; else it gives what it has.
-    pub compute: bool,
-    /// Leading blocks expected from there.
+    /// Whether the producer prefills the prompt. Otherwise it sends only cached blocks.
+    pub remote_prefill: bool,
+    /// The expected prefix length in blocks.
     pub blocks: u32,
-    /// What the whole way is expected to cost, milliseconds.
-    pub ms: f64,
-    /// Of blocks that it gives, what it reads from its slower tiers.
-    pub reads: Reads,
+    /// The predicted cost of this plan in milliseconds.
+    pub cost_ms: f64,
+    /// The blocks that the producer must read from its offload tiers.
+    pub reads: TierReads,
 }
 
-/// The joint choice: who answers, and where its first blocks come from. `by_ms` says that the policy that chose goes by
-/// time: then another worker may answer, when with the cached blocks of a peer it is sooner than the chosen one.
+/// Returns the decode worker and its KV source, if any. With `may_reselect`, another worker
+/// replaces `selected` if pulling cached blocks makes it faster.
 #[must_use]
-pub fn join(question: &Question<'_>, eligible: &[Slot], chosen: Slot, by_ms: bool) -> (Slot, Option<Source>) {
-    // One that runs brings its own blocks.
-    if question.ask.choices > 1 || question.ask.leaves.is_some() {
-        return (chosen, None);
+pub fn plan_kv_source(ctx: &ScoringContext<'_>, eligible: &[Slot], selected: Slot, may_reselect: bool) -> (Slot, Option<KvSourcePlan>) {
+    // A migrating request brings its own blocks.
+    if ctx.request.num_choices > 1 || ctx.request.migration_source.is_some() {
+        return (selected, None);
     }
-    // Among workers that all do everything, no prompt waits to be computed by a second one.
-    if question.fleet.has_specialists()
-        && let Some((decode, source)) = split(question, eligible, chosen)
+    // Aggregated workers never prefill for each other.
+    if ctx.workers.has_dedicated_roles()
+        && let Some((decode, source)) = plan_remote_prefill(ctx, eligible, selected)
     {
         return (decode, Some(source));
     }
-    // Most requests end here: nobody has enough of it.
-    let Some(holders) = Holders::of(question) else { return (chosen, None) };
-    if by_ms && let Some((slot, source)) = pull_elsewhere(question, &holders, eligible, chosen) {
+    // Common case: no peer caches enough of the prompt.
+    let Some(peers) = PeerCandidates::find(ctx) else { return (selected, None) };
+    if may_reselect && let Some((slot, source)) = plan_pull_to_alternative(ctx, &peers, eligible, selected) {
         return (slot, Some(source));
     }
-    (chosen, pull(question, &holders, chosen))
+    (selected, plan_pull(ctx, &peers, selected))
 }
 
-/// A pair of workers of which at least one has a role of its own, when it is worth it.
-fn split(question: &Question<'_>, eligible: &[Slot], chosen: Slot) -> Option<(Slot, Source)> {
-    let fleet = question.fleet;
-    let role = |slot: Slot| fleet.places[slot].role;
-    let blocks = question.ask.prompt_tokens / question.ask.block_tokens.max(1);
-    let long = |slot: Slot| {
-        let missed = question.missed_tokens(slot);
-        missed >= SHORT_TOKENS && missed >= question.ask.prompt_tokens / 4
+/// Returns the cheapest decode and prefill pair, if disaggregation is worthwhile.
+fn plan_remote_prefill(ctx: &ScoringContext<'_>, eligible: &[Slot], selected: Slot) -> Option<(Slot, KvSourcePlan)> {
+    let workers = ctx.workers;
+    let role = |slot: Slot| workers.limits[slot].role;
+    let blocks = ctx.request.prompt_tokens / ctx.request.block_size.max(1);
+    let has_long_prefill = |slot: Slot| {
+        let uncached = ctx.uncached_tokens(slot);
+        uncached >= MIN_TRANSFER_TOKENS && uncached >= ctx.request.prompt_tokens / 4
     };
-    if !long(chosen) {
+    if !has_long_prefill(selected) {
         return None;
     }
-    let cost = Cost::default();
-    let whole = |slot: Slot| cost.judge(question, slot).total();
-    let able = |slot: &Slot| usable(question, *slot) && role(*slot).prefills();
-    // Cheapest first; a dedicated one before others that cost as much.
-    let prefills = (0..fleet.width()).filter(able).map(|slot| (whole(slot), slot));
-    let mut prefills: Vec<(f64, Slot)> = prefills.collect();
-    prefills.sort_by(|a, b| a.0.total_cmp(&b.0).then(role_rank(role(a.1)).cmp(&role_rank(role(b.1)))));
-    prefills.truncate(8);
-    let answer = |slot: Slot| {
-        let terms = cost.judge(question, slot);
-        let lacking = blocks.saturating_sub(question.hits[slot]);
-        Some(terms.place + terms.blocks + fleet.heard[slot].link.transfer_ms(lacking)? + OVERHEAD_MS)
+    let scorer = LatencyScorer::default();
+    let total_cost_ms = |slot: Slot| scorer.cost_terms(ctx, slot).total();
+    let can_prefill = |slot: &Slot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
+    // Sort by cost; dedicated prefill workers win ties.
+    let prefill_workers = (0..workers.num_slots()).filter(can_prefill).map(|slot| (total_cost_ms(slot), slot));
+    let mut prefill_workers: Vec<(f64, Slot)> = prefill_workers.collect();
+    prefill_workers.sort_by(|a, b| a.0.total_cmp(&b.0).then(role_rank(role(a.1)).cmp(&role_rank(role(b.1)))));
+    prefill_workers.truncate(8);
+    let decode_cost_ms = |slot: Slot| {
+        let terms = scorer.cost_terms(ctx, slot);
+        let missing_blocks = blocks.saturating_sub(ctx.hits[slot]);
+        Some(terms.slot_wait + terms.kv_wait + workers.reports[slot].link.transfer_ms(missing_blocks)? + OVERHEAD_MS)
     };
-    let decodes = eligible.iter().copied().filter(|slot| role(*slot).decodes() && long(*slot));
+    let decode_workers = eligible.iter().copied().filter(|slot| role(*slot).can_decode() && has_long_prefill(*slot));
     let mut best: Option<(f64, Slot, Slot)> = None;
-    for decode in decodes {
-        let Some(answer) = answer(decode) else { continue };
-        let dedicated = |prefill: Slot| role(prefill) == Role::Prefill || role(decode) == Role::Decode;
-        let partner = prefills.iter().find(|(_, prefill)| *prefill != decode && dedicated(*prefill));
+    for decode in decode_workers {
+        let Some(decode_ms) = decode_cost_ms(decode) else { continue };
+        let dedicated = |prefill: Slot| role(prefill) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode;
+        let partner = prefill_workers.iter().find(|(_, prefill)| *prefill != decode && dedicated(*prefill));
         let Some((prefill_ms, prefill)) = partner else { continue };
-        let total = prefill_ms + answer;
-        // The policy's own choice is kept among equals: it spreads them.
-        let better = best.is_none_or(|(known, _, at)| {
-            total < known - 1e-6 || (decode == chosen && at != chosen && total <= known + 1e-6)
+        let total = prefill_ms + decode_ms;
+        // The policy's selection wins ties, because the policy balances load.
+        let better = best.is_none_or(|(best_ms, _, best_decode)| {
+            total < best_ms - 1e-6 || (decode == selected && best_decode != selected && total <= best_ms + 1e-6)
         });
         if better {
             best = Some((total, decode, *prefill));
         }
     }
-    let (ms, decode, slot) = best?;
-    let slack = if role(decode) == Role::Decode || role(slot) == Role::Prefill { ROLE_SLACK } else { 1.0 };
-    let worth = ms <= whole(chosen) * slack + OVERHEAD_MS;
-    worth.then_some((decode, Source { slot, compute: true, blocks, ms, reads: Reads::default() }))
+    let (cost_ms, decode, slot) = best?;
+    let tolerance = if role(decode) == WorkerRole::Decode || role(slot) == WorkerRole::Prefill { DISAGG_COST_TOLERANCE } else { 1.0 };
+    let is_worthwhile = cost_ms <= total_cost_ms(selected) * tolerance + OVERHEAD_MS;
+    is_worthwhile.then_some((decode, KvSourcePlan { slot, remote_prefill: true, blocks, cost_ms, reads: TierReads::default() }))
 }
 
-fn role_rank(role: Role) -> u8 {
-    u8::from(role != Role::Prefill)
+fn role_rank(role: WorkerRole) -> u8 {
+    u8::from(role != WorkerRole::Prefill)
 }
 
-/// Whether a worker can give blocks to this request at all.
-fn usable(question: &Question<'_>, slot: Slot) -> bool {
-    let fleet = question.fleet;
-    let reachable = fleet.heard[slot].link.block_bytes > 0;
-    let barred = |worker| question.ask.exclude.contains(worker) || question.ask.leaves == Some(worker);
-    let life = fleet.life(slot).is_some_and(|(worker, _)| !barred(worker));
-    fleet.standing[slot] == Standing::Sound && reachable && life && borne(question, slot)
+/// Returns whether a worker may take part in a KV transfer for this request.
+fn can_transfer(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    let workers = ctx.workers;
+    let reachable = workers.reports[slot].link.block_bytes > 0;
+    let is_excluded = |worker| ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker);
+    let is_allowed = workers.identity(slot).is_some_and(|(worker, _)| !is_excluded(worker));
+    workers.health[slot] == WorkerHealth::Healthy && reachable && is_allowed && tolerates_taints(ctx, slot)
 }
 
-/// Whether the request bears what taints a worker has.
-fn borne(question: &Question<'_>, slot: Slot) -> bool {
-    if !question.fleet.tainted() {
+fn tolerates_taints(ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+    if !ctx.workers.has_taints() {
         return true;
     }
-    let none = Wishes::default();
-    let wishes = question.ask.wishes.unwrap_or(&none);
-    question.fleet.labels(slot).is_none_or(|labels| wishes.tolerates(labels))
+    let unconstrained = RoutingConstraints::default();
+    let constraints = ctx.request.constraints.unwrap_or(&unconstrained);
+    ctx.workers.labels(slot).is_none_or(|labels| constraints.tolerates(labels))
 }
 
 mod peer_pull;

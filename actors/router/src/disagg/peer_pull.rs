@@ -1,66 +1,64 @@
-//! Cached blocks of a peer instead of computing them: whose, how many, and from which of its tiers.
+//! Decides whether to pull a cached prefix from a peer instead of recomputing it.
 //!
-//! Called by the joint choice. A peer's device blocks are there at once; those in its host's memory and on its disk must be read
-//! before they move, at the rates that it reports, and both go on side by side: the slower of the two counts. So a chain is taken
-//! as deep as that pays: to the end of the device, of the host's memory or of the disk. Pure.
-//! Bounds: two holders by what is on the device and two by all tiers; [`LOOKED_AT`] workers instead of the chosen one.
+//! Reads from the peer's offload tiers are pipelined with the transfer, so a pull takes
+//! `max(transfer, read) + disk wait + OVERHEAD_MS` milliseconds. The prefix lengths considered end
+//! at the peer's device, host and disk tiers.
 
-use crate::workers::offloaded_hits::Below;
-use crate::workers::offloaded_hits::Load;
-use crate::workers::offloaded_hits::Reads;
+use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::offloaded_hits::OnboardPlan;
+use crate::workers::offloaded_hits::TierReads;
 use crate::workers::table::Slot;
-use crate::policy::Cost;
-use crate::policy::Question;
+use crate::policy::LatencyScorer;
+use crate::policy::ScoringContext;
 use super::OVERHEAD_MS;
-use super::SHORT_TOKENS;
-use super::Source;
-use super::usable;
+use super::MIN_TRANSFER_TOKENS;
+use super::KvSourcePlan;
+use super::can_transfer;
 
-/// Moving blocks must beat computing them by this factor.
-const PULL_GAIN: f64 = 1.5;
+/// A pull must beat recomputation by this factor.
+const MIN_PULL_SPEEDUP: f64 = 1.5;
 
-/// Workers that are looked at instead of the chosen one.
-const LOOKED_AT: usize = 4;
+/// Workers considered as alternatives to the selected one.
+const MAX_ALTERNATIVES: usize = 4;
 
-/// Who has the most of a prompt, and who has the most beside that one; of equals the least busy. By the device alone, then by
-/// all tiers where somebody has a part of it on a slower one.
-pub(super) struct Holders {
+/// The two workers with the longest prefix on the device, and the two across all tiers. Lower load
+/// breaks ties.
+pub(super) struct PeerCandidates {
     device: [Option<Slot>; 2],
-    deep: [Option<Slot>; 2],
+    all_tiers: [Option<Slot>; 2],
 }
 
-impl Holders {
-    /// `None` when nobody has as much as is worth moving, or nobody's blocks can be reached.
-    pub(super) fn of(question: &Question<'_>) -> Option<Self> {
-        if !question.fleet.has_reachable() {
+impl PeerCandidates {
+    /// Returns `None` if no prefix is worth pulling or no worker supports transfers.
+    pub(super) fn find(ctx: &ScoringContext<'_>) -> Option<Self> {
+        if !ctx.workers.supports_kv_transfer() {
             return None;
         }
-        let worth = |most: u32| most.saturating_mul(question.ask.block_tokens) >= SHORT_TOKENS;
-        let device = question.hits.iter().copied().max().is_some_and(worth);
-        let deep = (0..question.below.len()).any(|slot| worth(reach(question, slot)) && lent(question, slot).any());
-        if !device && !deep {
+        let is_long_enough = |blocks: u32| blocks.saturating_mul(ctx.request.block_size) >= MIN_TRANSFER_TOKENS;
+        let device = ctx.hits.iter().copied().max().is_some_and(is_long_enough);
+        let all_tiers = (0..ctx.offloaded.len()).any(|slot| is_long_enough(exportable_depth(ctx, slot)) && exportable_hits(ctx, slot).has_blocks());
+        if !device && !all_tiers {
             return None;
         }
         Some(Self {
-            device: if device { best(question, |slot| question.hits[slot]) } else { [None; 2] },
-            deep: if deep { best(question, |slot| reach(question, slot)) } else { [None; 2] },
+            device: if device { top_two(ctx, |slot| ctx.hits[slot]) } else { [None; 2] },
+            all_tiers: if all_tiers { top_two(ctx, |slot| exportable_depth(ctx, slot)) } else { [None; 2] },
         })
     }
 
-    /// Of whom one worker would have blocks.
-    fn beside(&self, slot: Slot) -> impl Iterator<Item = Slot> {
-        let first = |list: &[Option<Slot>; 2]| list.iter().flatten().copied().find(|holder| *holder != slot);
-        let (device, deep) = (first(&self.device), first(&self.deep));
-        device.into_iter().chain(deep.filter(|deep| Some(*deep) != device))
+    /// Iterates over the best peers other than `slot`.
+    fn sources_for(&self, slot: Slot) -> impl Iterator<Item = Slot> {
+        let first = |list: &[Option<Slot>; 2]| list.iter().flatten().copied().find(|peer| *peer != slot);
+        let (device, all_tiers) = (first(&self.device), first(&self.all_tiers));
+        device.into_iter().chain(all_tiers.filter(|all_tiers| Some(*all_tiers) != device))
     }
 }
 
-/// The two workers of which the most can be had.
-fn best(question: &Question<'_>, depth: impl Fn(Slot) -> u32) -> [Option<Slot>; 2] {
-    let rank = |slot: Slot| (depth(slot), std::cmp::Reverse(question.fleet.in_flight(slot)));
+fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(Slot) -> u32) -> [Option<Slot>; 2] {
+    let rank = |slot: Slot| (depth(slot), std::cmp::Reverse(ctx.workers.in_flight(slot)));
     let mut best: [Option<Slot>; 2] = [None, None];
-    for slot in (0..question.fleet.width()).filter(|slot| depth(*slot) > 0) {
-        if best[1].is_some_and(|second| rank(slot) <= rank(second)) || !usable(question, slot) {
+    for slot in (0..ctx.workers.num_slots()).filter(|slot| depth(*slot) > 0) {
+        if best[1].is_some_and(|second| rank(slot) <= rank(second)) || !can_transfer(ctx, slot) {
             continue;
         }
         best[1] = Some(slot);
@@ -71,121 +69,119 @@ fn best(question: &Question<'_>, depth: impl Fn(Slot) -> u32) -> [Option<Slot>; 
     best
 }
 
-/// What a worker has on its slower tiers and would read for another one.
-fn lent(question: &Question<'_>, slot: Slot) -> Below {
-    let hits = question.hits[slot];
-    let below = question.below.get(slot).filter(|below| below.any()).copied().unwrap_or_default();
-    let lends = question.fleet.heard[slot].tiers.is_some_and(|tiers| tiers.lends);
-    if lends { below.after(hits) } else { Below { device: hits, ..Below::default() } }
+/// Returns a worker's hits, without its offload tiers unless it serves them to peers.
+fn exportable_hits(ctx: &ScoringContext<'_>, slot: Slot) -> OffloadedHits {
+    let hits = ctx.hits[slot];
+    let offloaded = ctx.offloaded.get(slot).filter(|offloaded| offloaded.has_blocks()).copied().unwrap_or_default();
+    let exports = ctx.workers.reports[slot].tiers.is_some_and(|tiers| tiers.lends);
+    if exports { offloaded.with_device_hits(hits) } else { OffloadedHits { device: hits, ..OffloadedHits::default() } }
 }
 
-/// Leading blocks that can be had of a worker in all.
-fn reach(question: &Question<'_>, slot: Slot) -> u32 {
-    lent(question, slot).depths()[2]
+/// Returns the prefix length in blocks that a worker can send.
+fn exportable_depth(ctx: &ScoringContext<'_>, slot: Slot) -> u32 {
+    exportable_hits(ctx, slot).depths()[2]
 }
 
-/// One way to have blocks of a holder.
-struct Gift {
-    from: Slot,
-    /// Leading blocks.
+struct PullOption {
+    producer: Slot,
+    /// The prefix length after the pull.
     blocks: u32,
-    reads: Reads,
-    /// Until they are there, milliseconds.
-    ms: f64,
+    reads: TierReads,
+    cost_ms: f64,
 }
 
-impl Gift {
-    fn source(&self, ms: f64) -> Source {
-        Source { slot: self.from, compute: false, blocks: self.blocks, ms, reads: self.reads }
+impl PullOption {
+    fn to_plan(&self, cost_ms: f64) -> KvSourcePlan {
+        KvSourcePlan { slot: self.producer, remote_prefill: false, blocks: self.blocks, cost_ms, reads: self.reads }
     }
 }
 
-/// The ways in which one worker can have more of the prompt than it has.
-fn gifts<'a>(question: &'a Question<'_>, holders: &'a Holders, taker: Slot) -> impl Iterator<Item = Gift> + 'a {
-    let fleet = question.fleet;
-    let have = question.hits[taker];
-    // The last token is computed in any case.
-    let most = question.ask.prompt_tokens.saturating_sub(1) / question.ask.block_tokens.max(1);
-    holders.beside(taker).flat_map(move |from| {
-        let below = lent(question, from);
-        let tiers = fleet.heard[from].tiers.unwrap_or_default();
-        let mut before = 0;
-        below.depths().into_iter().filter_map(move |depth| {
-            let blocks = depth.min(most);
-            let gained = blocks.checked_sub(have)?;
-            if blocks == std::mem::replace(&mut before, blocks) || gained * question.ask.block_tokens < SHORT_TOKENS {
+/// Iterates over the pulls that would extend the consumer's cached prefix.
+fn pull_options<'a>(ctx: &'a ScoringContext<'_>, peers: &'a PeerCandidates, consumer: Slot) -> impl Iterator<Item = PullOption> + 'a {
+    let workers = ctx.workers;
+    let local_blocks = ctx.hits[consumer];
+    // The last token is always computed.
+    let max_blocks = ctx.request.prompt_tokens.saturating_sub(1) / ctx.request.block_size.max(1);
+    peers.sources_for(consumer).flat_map(move |producer| {
+        let offloaded = exportable_hits(ctx, producer);
+        let tiers = workers.reports[producer].tiers.unwrap_or_default();
+        let mut previous = 0;
+        offloaded.depths().into_iter().filter_map(move |depth| {
+            let blocks = depth.min(max_blocks);
+            let gained = blocks.checked_sub(local_blocks)?;
+            if blocks == std::mem::replace(&mut previous, blocks) || gained * ctx.request.block_size < MIN_TRANSFER_TOKENS {
                 return None;
             }
-            let reads = below.reads(tiers, have, blocks);
-            let moving = fleet.heard[taker].link.transfer_ms(gained)?;
-            let ms = moving.max(reads.ms) + reads.wait_ms + OVERHEAD_MS;
-            // Rates that are no numbers are not counted on.
-            (reads.ms + ms).is_finite().then_some(Gift { from, blocks, reads, ms })
+            let reads = offloaded.plan_reads(tiers, local_blocks, blocks);
+            let transfer_ms = workers.reports[consumer].link.transfer_ms(gained)?;
+            let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
+            // Skip options with non-finite rates.
+            (reads.duration_ms + cost_ms).is_finite().then_some(PullOption { producer, blocks, reads, cost_ms })
         })
     })
 }
 
-/// A worker that has more of the prompt than the chosen one, when its blocks come sooner than they are computed.
-pub(super) fn pull(question: &Question<'_>, holders: &Holders, chosen: Slot) -> Option<Source> {
-    let worth = |gift: Gift| {
-        let saved = computing(question, chosen, gift.blocks) - gift.ms;
-        (saved > gift.ms * (PULL_GAIN - 1.0)).then_some((saved, gift))
+/// Returns the pull that saves the selected worker the most time, if any is fast enough.
+pub(super) fn plan_pull(ctx: &ScoringContext<'_>, peers: &PeerCandidates, selected: Slot) -> Option<KvSourcePlan> {
+    let with_savings = |option: PullOption| {
+        let saved_ms = local_prefill_ms(ctx, selected, option.blocks) - option.cost_ms;
+        (saved_ms > option.cost_ms * (MIN_PULL_SPEEDUP - 1.0)).then_some((saved_ms, option))
     };
-    let best = gifts(question, holders, chosen).filter_map(worth).max_by(|a, b| a.0.total_cmp(&b.0));
-    best.map(|(_, gift)| gift.source(gift.ms))
+    let best = pull_options(ctx, peers, selected).filter_map(with_savings).max_by(|a, b| a.0.total_cmp(&b.0));
+    best.map(|(_, option)| option.to_plan(option.cost_ms))
 }
 
-/// How long the chosen one takes by itself to have so many leading blocks: its own slower tiers may have some of them.
-fn computing(question: &Question<'_>, chosen: Slot, blocks: u32) -> f64 {
-    let fleet = question.fleet;
-    let gained = blocks.saturating_sub(question.hits[chosen]);
-    let rates = fleet.rates[chosen];
-    let below = question.below.get(chosen).copied().unwrap_or_default().after(question.hits[chosen]);
-    let own = fleet.heard[chosen].tiers.map_or(Load::default(), |tiers| {
-        below.load(tiers, f64::from(question.ask.block_tokens) * rates.prefill_ms_per_token, gained)
+/// Returns the time to build a prefix of `blocks` locally, by prefill and onboarding.
+fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: Slot, blocks: u32) -> f64 {
+    let workers = ctx.workers;
+    let gained = blocks.saturating_sub(ctx.hits[selected]);
+    let rates = workers.rates[selected];
+    let offloaded = ctx.offloaded.get(selected).copied().unwrap_or_default().with_device_hits(ctx.hits[selected]);
+    let onboard = workers.reports[selected].tiers.map_or(OnboardPlan::default(), |tiers| {
+        offloaded.plan_onboard(tiers, f64::from(ctx.request.block_size) * rates.prefill_ms_per_token, gained)
     });
-    let computed = f64::from((gained - own.blocks) * question.ask.block_tokens);
-    let steps = (computed / f64::from(fleet.places[chosen].step_tokens.max(1))).ceil();
-    computed * rates.prefill_ms_per_token + steps * rates.step_ms + own.ms
+    let prefill_tokens = f64::from((gained - onboard.blocks) * ctx.request.block_size);
+    let steps = (prefill_tokens / f64::from(workers.limits[selected].max_num_batched_tokens.max(1))).ceil();
+    prefill_tokens * rates.prefill_ms_per_token + steps * rates.step_ms + onboard.duration_ms
 }
 
-/// Another worker than the chosen one, which is behind: with a peer's cached blocks, often those of the chosen one itself,
-/// it answers sooner. It must be sooner by [`PULL_GAIN`], for what is compared are predictions.
-pub(super) fn pull_elsewhere(
-    question: &Question<'_>,
-    holders: &Holders,
+/// Looks for a less loaded worker that beats the selected one by pulling the prefix, often from the
+/// selected worker itself. [`MIN_PULL_SPEEDUP`] leaves a margin for prediction error.
+pub(super) fn plan_pull_to_alternative(
+    ctx: &ScoringContext<'_>,
+    peers: &PeerCandidates,
     eligible: &[Slot],
-    chosen: Slot,
-) -> Option<(Slot, Source)> {
-    let (cost, fleet) = (Cost::default(), question.fleet);
-    let stay = cost.judge(question, chosen).total();
-    // The chosen one is about as soon as any pull could be.
-    if stay <= (OVERHEAD_MS + fleet.rates[chosen].step_ms) * PULL_GAIN {
+    selected: Slot,
+) -> Option<(Slot, KvSourcePlan)> {
+    let (scorer, workers) = (LatencyScorer::default(), ctx.workers);
+    let selected_ms = scorer.cost_terms(ctx, selected).total();
+    // No pull can be fast enough.
+    if selected_ms <= (OVERHEAD_MS + workers.rates[selected].step_ms) * MIN_PULL_SPEEDUP {
         return None;
     }
-    // The least busy ones are as good as any.
-    let mut others: Vec<Slot> = Vec::with_capacity(LOOKED_AT + 1);
-    let busy = |slot: Slot| (fleet.in_flight(slot), fleet.queued_tokens(slot));
-    for slot in eligible.iter().copied().filter(|slot| *slot != chosen) {
-        if others.len() == LOOKED_AT && others.last().is_some_and(|last| busy(slot) >= busy(*last)) {
+    // Consider only the least loaded workers.
+    let mut alternatives: Vec<Slot> = Vec::with_capacity(MAX_ALTERNATIVES + 1);
+    let load = |slot: Slot| (workers.in_flight(slot), workers.queued_tokens(slot));
+    for slot in eligible.iter().copied().filter(|slot| *slot != selected) {
+        if alternatives.len() == MAX_ALTERNATIVES && alternatives.last().is_some_and(|last| load(slot) >= load(*last)) {
             continue;
         }
-        let at = others.partition_point(|other| busy(*other) <= busy(slot));
-        others.insert(at, slot);
-        others.truncate(LOOKED_AT);
+        let index = alternatives.partition_point(|other| load(*other) <= load(slot));
+        alternatives.insert(index, slot);
+        alternatives.truncate(MAX_ALTERNATIVES);
     }
-    let mut hits = question.hits.to_vec();
-    let mut best: Option<(Slot, Source)> = None;
-    for slot in others.into_iter().filter(|slot| usable(question, *slot)) {
-        let have = hits[slot];
-        for gift in gifts(question, holders, slot) {
-            hits[slot] = gift.blocks;
-            let ms = gift.ms + cost.judge(&Question { hits: &hits, ..*question }, slot).total();
-            if best.is_none_or(|(_, known)| ms < known.ms) {
-                best = Some((slot, gift.source(ms)));
+    let mut hits = ctx.hits.to_vec();
+    let mut best: Option<(Slot, KvSourcePlan)> = None;
+    for slot in alternatives.into_iter().filter(|slot| can_transfer(ctx, *slot)) {
+        let local_blocks = hits[slot];
+        for option in pull_options(ctx, peers, slot) {
+            hits[slot] = option.blocks;
+            let cost_ms = option.cost_ms + scorer.cost_terms(&ScoringContext { hits: &hits, ..*ctx }, slot).total();
+            if best.is_none_or(|(_, best_source)| cost_ms < best_source.cost_ms) {
+                best = Some((slot, option.to_plan(cost_ms)));
             }
         }
-        hits[slot] = have;
+        hits[slot] = local_blocks;
     }
-    best.filter(|(_, source)| source.ms * PULL_GAIN < stay)
+    best.filter(|(_, source)| source.cost_ms * MIN_PULL_SPEEDUP < selected_ms)
 }

@@ -1,4 +1,4 @@
-use starling_protocol::disagg::KvLink;
+use starling_protocol::disagg::KvTransferRate;
 use std::time::Duration;
 
 use starling_ids::Incarnation;
@@ -7,10 +7,10 @@ use starling_ids::RequestId;
 use starling_ids::WorkerId;
 
 use super::*;
-use crate::request::Ask;
-use crate::core::model_router::Desk;
-use crate::workers::table::Heard;
-use crate::workers::table::Places;
+use crate::request::SchedulingRequest;
+use crate::core::model_router::ModelRouter;
+use crate::workers::table::ReportedLoad;
+use crate::workers::table::WorkerLimits;
 use crate::policy::PolicyConfig;
 use crate::policy::PolicyName;
 
@@ -18,190 +18,190 @@ fn worker(index: u16) -> WorkerId {
     WorkerId { node: NodeId::new("n").expect("name"), index }
 }
 
-fn desk(roles: &[Role]) -> Desk {
-    desk_of(PolicyName::Starling, roles)
+fn new_router(roles: &[WorkerRole]) -> ModelRouter {
+    router_with_policy(PolicyName::Starling, roles)
 }
 
-fn desk_of(policy: PolicyName, roles: &[Role]) -> Desk {
-    let policy = PolicyConfig::named(policy).build().expect("composes");
-    let mut desk = Desk::new(policy, 1);
+fn router_with_policy(policy: PolicyName, roles: &[WorkerRole]) -> ModelRouter {
+    let policy = PolicyConfig::named(policy).build().expect("valid policy");
+    let mut router = ModelRouter::new(policy, 1);
     for (index, role) in (0..).zip(roles) {
-        let places = Places { sequences: 16, waiting: 64, step_tokens: 512, blocks: 1_000, role: *role };
-        desk.seat(&worker(index), Incarnation(1), places, Standing::Sound);
-        hear(&mut desk, index, 0);
+        let limits = WorkerLimits { max_num_seqs: 16, max_waiting: 64, max_num_batched_tokens: 512, kv_blocks: 1_000, role: *role };
+        router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
+        report_load(&mut router, index, 0);
     }
-    desk
+    router
 }
 
-fn hear(desk: &mut Desk, index: u16, prefill_tokens: u64) {
-    let link = KvLink { block_bytes: 368_640, bytes_per_ms: 2e6 };
-    let heard = Heard { prefill_tokens, link, ..Heard::default() };
-    desk.hear(&worker(index), Incarnation(1), heard);
+fn report_load(router: &mut ModelRouter, index: u16, prefill_tokens: u64) {
+    let link = KvTransferRate { block_bytes: 368_640, bytes_per_ms: 2e6 };
+    let report = ReportedLoad { prefill_tokens, link, ..ReportedLoad::default() };
+    router.update_load(&worker(index), Incarnation(1), report);
 }
 
-fn ask(prompt_tokens: u32) -> Ask<'static> {
-    Ask { request: RequestId(1), prompt_tokens, block_tokens: 16, answer_tokens_max: 100, ..Ask::default() }
+fn request(prompt_tokens: u32) -> SchedulingRequest<'static> {
+    SchedulingRequest { id: RequestId(1), prompt_tokens, block_size: 16, max_output_tokens: 100, ..SchedulingRequest::default() }
 }
 
 #[test]
-fn a_long_prompt_is_computed_by_the_prefill_worker_and_answered_by_the_other() {
-    let mut desk = desk(&[Role::Prefill, Role::Decode]);
-    let decision = desk.decide(&ask(1_500), &[], Duration::ZERO).expect("somebody");
+fn long_prompt_is_disaggregated() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
-    let source = decision.source.expect("split");
+    let source = decision.source.expect("remote prefill");
     assert_eq!((source.worker, source.compute, source.blocks), (worker(0), true, 93));
-    assert_eq!(desk.reservations(), 2, "the prompt counts where it is computed");
-    desk.prefilled(decision.ticket);
-    assert_eq!(desk.reservations(), 1);
-    desk.release(decision.ticket);
-    assert_eq!(desk.reservations(), 0);
-    assert_eq!(desk.fleet().requests, [0, 0]);
+    assert_eq!(router.num_reservations(), 2, "the prefill worker also holds a reservation");
+    router.record_first_token(decision.reservation);
+    assert_eq!(router.num_reservations(), 1);
+    router.release(decision.reservation);
+    assert_eq!(router.num_reservations(), 0);
+    assert_eq!(router.workers().requests, [0, 0]);
 }
 
 #[test]
-fn short_and_mostly_cached_prompts_stay_where_they_are_answered() {
-    let mut desk = desk(&[Role::Prefill, Role::Decode]);
-    assert_eq!(desk.decide(&ask(100), &[], Duration::ZERO).expect("somebody").source, None);
-    let decision = desk.decide(&ask(1_500), &[(1, 80)], Duration::ZERO).expect("somebody");
+fn short_and_mostly_cached_prompts_prefill_locally() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+    assert_eq!(router.select_worker(&request(100), &[], Duration::ZERO).expect("a worker is available").source, None);
+    let decision = router.select_worker(&request(1_500), &[(1, 80)], Duration::ZERO).expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(1), None));
-    let mut several = ask(1_500);
-    several.choices = 2;
-    assert_eq!(desk.decide(&several, &[], Duration::ZERO).expect("somebody").source, None);
+    let mut multi_choice = request(1_500);
+    multi_choice.num_choices = 2;
+    assert_eq!(router.select_worker(&multi_choice, &[], Duration::ZERO).expect("a worker is available").source, None);
 }
 
 #[test]
-fn a_prefill_worker_that_is_far_behind_is_not_waited_for() {
-    let mut desk = desk(&[Role::Prefill, Role::Decode]);
-    hear(&mut desk, 0, 40_000);
-    let decision = desk.decide(&ask(1_500), &[], Duration::ZERO).expect("somebody");
+fn backlogged_prefill_worker_is_bypassed() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+    report_load(&mut router, 0, 40_000);
+    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(1), None));
 }
 
 #[test]
-fn nothing_is_split_among_equals_and_a_prefill_worker_alone_serves_whole_requests() {
-    let mut equals = desk(&[Role::Both, Role::Both]);
-    assert_eq!(equals.decide(&ask(1_500), &[], Duration::ZERO).expect("somebody").source, None);
-    let mut alone = desk(&[Role::Prefill]);
-    let decision = alone.decide(&ask(1_500), &[], Duration::ZERO).expect("somebody");
+fn aggregated_workers_and_lone_prefill_worker_do_not_disaggregate() {
+    let mut aggregated = new_router(&[WorkerRole::Both, WorkerRole::Both]);
+    assert_eq!(aggregated.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available").source, None);
+    let mut prefill_only = new_router(&[WorkerRole::Prefill]);
+    let decision = prefill_only.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(0), None));
 }
 
 #[test]
-fn a_worker_that_failed_the_request_is_no_source() {
-    let mut desk = desk(&[Role::Prefill, Role::Decode]);
+fn failed_worker_is_not_a_kv_source() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
     let failed = [worker(0)];
-    let decision = desk.decide(&Ask { exclude: &failed, failed: &failed, ..ask(1_500) }, &[], Duration::ZERO);
-    assert_eq!(decision.expect("somebody").source, None);
+    let decision = router.select_worker(&SchedulingRequest { exclude: &failed, failed: &failed, ..request(1_500) }, &[], Duration::ZERO);
+    assert_eq!(decision.expect("a worker is available").source, None);
 }
 
 #[test]
-fn a_prefix_is_pulled_from_a_peer_when_that_is_faster() {
-    let mut desk = desk(&[Role::Decode, Role::Decode]);
-    // The one that has it is far behind.
-    hear(&mut desk, 0, 40_000);
-    let decision = desk.decide(&ask(1_500), &[(0, 93)], Duration::ZERO).expect("somebody");
+fn prefix_is_pulled_when_faster_than_prefill() {
+    let mut router = new_router(&[WorkerRole::Decode, WorkerRole::Decode]);
+    // The worker that caches the prefix is backlogged.
+    report_load(&mut router, 0, 40_000);
+    let decision = router.select_worker(&request(1_500), &[(0, 93)], Duration::ZERO).expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
     let source = decision.source.expect("pulled");
     assert_eq!((source.worker, source.compute, source.blocks), (worker(0), false, 93));
-    assert_eq!(desk.reservations(), 1);
+    assert_eq!(router.num_reservations(), 1);
 }
 
 #[test]
-fn a_worker_with_time_answers_with_the_cached_blocks_of_one_that_is_behind() {
-    let mut desk = desk(&[Role::Both, Role::Both]);
-    // Computing 1,500 tokens elsewhere costs more than its queue, pulling them does not.
-    hear(&mut desk, 0, 1_000);
+fn idle_worker_pulls_prefix_from_backlogged_worker() {
+    let mut router = new_router(&[WorkerRole::Both, WorkerRole::Both]);
+    // Worker 0's queue costs less than recomputing 1,500 tokens, but more than pulling them.
+    report_load(&mut router, 0, 1_000);
     let hits = [(0, 93)];
-    let alone = desk.decide(&Ask { choices: 2, ..ask(1_500) }, &hits, Duration::ZERO).expect("somebody");
-    assert_eq!((alone.worker, alone.source), (worker(0), None), "the policy by itself");
-    desk.release(alone.ticket);
-    let decision = desk.decide(&ask(1_500), &hits, Duration::ZERO).expect("somebody");
+    let without_pull = router.select_worker(&SchedulingRequest { num_choices: 2, ..request(1_500) }, &hits, Duration::ZERO).expect("a worker is available");
+    assert_eq!((without_pull.worker, without_pull.source), (worker(0), None), "multi-choice requests do not pull");
+    router.release(without_pull.reservation);
+    let decision = router.select_worker(&request(1_500), &hits, Duration::ZERO).expect("a worker is available");
     assert_eq!(decision.worker, worker(1));
     let source = decision.source.expect("pulled");
     assert_eq!((source.worker, source.compute, source.blocks), (worker(0), false, 93));
-    desk.release(decision.ticket);
-    // One that failed the request answers no more, and gives no blocks.
+    router.release(decision.reservation);
+    // A worker that failed the request is neither selected nor used as a source.
     for failed in [[worker(0)], [worker(1)]] {
-        let decision = desk.decide(&Ask { exclude: &failed, failed: &failed, ..ask(1_500) }, &hits, Duration::ZERO);
-        let decision = decision.expect("somebody");
+        let decision = router.select_worker(&SchedulingRequest { exclude: &failed, failed: &failed, ..request(1_500) }, &hits, Duration::ZERO);
+        let decision = decision.expect("a worker is available");
         assert_eq!(decision.source, None);
-        desk.release(decision.ticket);
+        router.release(decision.reservation);
     }
 }
 
 #[test]
-fn a_worker_that_has_the_prompt_and_time_keeps_it() {
-    let mut desk = desk(&[Role::Both, Role::Both]);
-    let decision = desk.decide(&ask(1_500), &[(0, 93)], Duration::ZERO).expect("somebody");
+fn idle_worker_with_cache_hit_keeps_request() {
+    let mut router = new_router(&[WorkerRole::Both, WorkerRole::Both]);
+    let decision = router.select_worker(&request(1_500), &[(0, 93)], Duration::ZERO).expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(0), None));
 }
 
 #[test]
-fn a_policy_that_does_not_go_by_time_keeps_its_choice() {
-    let mut desk = desk_of(PolicyName::Session, &[Role::Both, Role::Both]);
-    let session = Ask { session: Some("a"), ..ask(1_500) };
-    let first = desk.decide(&session, &[], Duration::ZERO).expect("somebody");
-    let (with, other) = if first.worker == worker(0) { (0, 1) } else { (1, 0) };
-    // Blocks are pulled to it, and it stays.
-    let again = desk.decide(&session, &[(other, 93)], Duration::ZERO).expect("somebody");
-    assert_eq!((again.worker, again.source.expect("pulled").worker), (worker(with), worker(other as u16)));
+fn non_latency_policy_keeps_its_selection() {
+    let mut router = router_with_policy(PolicyName::Session, &[WorkerRole::Both, WorkerRole::Both]);
+    let session = SchedulingRequest { session: Some("a"), ..request(1_500) };
+    let first = router.select_worker(&session, &[], Duration::ZERO).expect("a worker is available");
+    let (sticky, other) = if first.worker == worker(0) { (0, 1) } else { (1, 0) };
+    // The session's worker pulls the blocks.
+    let second = router.select_worker(&session, &[(other, 93)], Duration::ZERO).expect("a worker is available");
+    assert_eq!((second.worker, second.source.expect("pulled").worker), (worker(sticky), worker(other as u16)));
 }
 
 #[test]
-fn roles_are_words() {
-    for role in [Role::Both, Role::Prefill, Role::Decode] {
+fn roles_round_trip_through_strings() {
+    for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
         assert_eq!(role.to_string().parse(), Ok(role));
     }
-    assert!("worker".parse::<Role>().is_err());
+    assert!("worker".parse::<WorkerRole>().is_err());
 }
 
 #[test]
-fn cnt_03_a_prompt_is_computed_for_nobody_when_its_worker_is_gone() {
-    let mut desk = desk(&[Role::Prefill, Role::Decode]);
-    let decision = desk.decide(&ask(1_500), &[], Duration::ZERO).expect("somebody");
-    assert_eq!(desk.reservations(), 2);
-    desk.vacate(&worker(1));
-    assert_eq!((desk.reservations(), desk.fleet().requests[0]), (0, 0));
-    assert!(!desk.release(decision.ticket));
+fn removing_decode_worker_releases_prefill_reservation() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
+    assert_eq!(router.num_reservations(), 2);
+    router.remove_worker(&worker(1));
+    assert_eq!((router.num_reservations(), router.workers().requests[0]), (0, 0));
+    assert!(!router.release(decision.reservation));
 }
 
 #[test]
-fn a_tainted_worker_computes_prompts_for_those_that_bear_it() {
-    let mut desk = desk(&[Role::Prefill, Role::Decode]);
+fn tainted_prefill_worker_requires_toleration() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
     let batch = std::iter::once(("taint.batch".to_owned(), "yes".to_owned())).collect();
-    desk.set_labels(&worker(0), &std::sync::Arc::new(batch));
-    let decision = desk.decide(&ask(1_500), &[], Duration::ZERO).expect("somebody");
+    router.set_labels(&worker(0), &std::sync::Arc::new(batch));
+    let decision = router.select_worker(&request(1_500), &[], Duration::ZERO).expect("a worker is available");
     assert_eq!((decision.worker, decision.source), (worker(1), None));
-    let wishes = starling_protocol::constraints::Wishes { tolerate: vec!["batch".to_owned()], ..Default::default() };
-    let bears = Ask { wishes: Some(&wishes), ..ask(1_500) };
-    let source = desk.decide(&bears, &[], Duration::ZERO).expect("somebody").source;
+    let constraints = starling_protocol::constraints::RoutingConstraints { tolerations: vec!["batch".to_owned()], ..Default::default() };
+    let tolerating = SchedulingRequest { constraints: Some(&constraints), ..request(1_500) };
+    let source = router.select_worker(&tolerating, &[], Duration::ZERO).expect("a worker is available").source;
     assert_eq!(source.map(|source| source.worker), Some(worker(0)));
 }
 
 #[test]
-fn a_running_request_of_a_slow_worker_is_named_once_and_its_receipt_says_why() {
-    let mut desk = desk(&[Role::Both, Role::Prefill]);
-    let decide = |desk: &mut Desk| desk.decide(&ask(100), &[], Duration::ZERO).expect("somebody");
-    let decisions = [decide(&mut desk), decide(&mut desk), decide(&mut desk)];
-    assert!(decisions.iter().all(|decision| decision.worker == worker(0)), "the other one answers nothing yet");
-    // The last one has not said anything: it cannot leave.
+fn rebalance_selects_each_request_once_and_records_it() {
+    let mut router = new_router(&[WorkerRole::Both, WorkerRole::Prefill]);
+    let select = |router: &mut ModelRouter| router.select_worker(&request(100), &[], Duration::ZERO).expect("a worker is available");
+    let decisions = [select(&mut router), select(&mut router), select(&mut router)];
+    assert!(decisions.iter().all(|decision| decision.worker == worker(0)), "the prefill worker does not decode");
+    // The last request has no first token, so it cannot migrate.
     for decision in &decisions[..2] {
-        desk.prefilled(decision.ticket);
+        router.record_first_token(decision.reservation);
     }
-    let places = Places { sequences: 16, waiting: 64, step_tokens: 512, blocks: 1_000, role: Role::Both };
-    desk.seat(&worker(1), Incarnation(1), places, Standing::Sound);
-    let link = KvLink { block_bytes: 368_640, bytes_per_ms: 2e6 };
+    let limits = WorkerLimits { max_num_seqs: 16, max_waiting: 64, max_num_batched_tokens: 512, kv_blocks: 1_000, role: WorkerRole::Both };
+    router.add_worker(&worker(1), Incarnation(1), limits, WorkerHealth::Healthy);
+    let link = KvTransferRate { block_bytes: 368_640, bytes_per_ms: 2e6 };
     for (index, running) in [(0, 12), (1, 0)] {
-        desk.hear(&worker(index), Incarnation(1), Heard { running, link, ..Heard::default() });
+        router.update_load(&worker(index), Incarnation(1), ReportedLoad { running, link, ..ReportedLoad::default() });
     }
-    let mut named = Vec::new();
+    let mut migrations = Vec::new();
     for tick in 0..100u64 {
-        named.extend(desk.rebalance(Duration::from_millis(tick * 100)).map(|(ticket, shift)| (tick, ticket, shift)));
+        migrations.extend(router.rebalance(Duration::from_millis(tick * 100)).map(|(reservation, plan)| (tick, reservation, plan)));
     }
-    let tickets: Vec<_> = named.iter().map(|(_, ticket, _)| *ticket).collect();
-    assert_eq!(tickets, [decisions[1].ticket, decisions[0].ticket], "the youngest first, each of them once");
-    assert!(named[0].0 >= 30, "{named:?}");
-    let shifted = desk.receipt(decisions[0].ticket).and_then(|receipt| receipt.shifted).expect("written down");
-    assert_eq!(shifted.0, worker(1));
-    assert!(shifted.1 > 2.0 * shifted.2, "{shifted:?}");
+    let reservations: Vec<_> = migrations.iter().map(|(_, reservation, _)| *reservation).collect();
+    assert_eq!(reservations, [decisions[1].reservation, decisions[0].reservation], "newest first, once each");
+    assert!(migrations[0].0 >= 30, "{migrations:?}");
+    let migration = router.decision_record(decisions[0].reservation).and_then(|record| record.shifted).expect("migration is recorded");
+    assert_eq!(migration.0, worker(1));
+    assert!(migration.1 > 2.0 * migration.2, "{migration:?}");
 }

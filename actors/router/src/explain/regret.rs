@@ -1,153 +1,148 @@
-//! How good decisions were, looked into for a share of them once more is known.
+//! Estimates routing regret: the TTFT that a better choice of worker would have saved.
 //!
-//! Called by [`crate::core::model_router`]. Of every [`SHARE`]th decision the candidates are kept. Each candidate that was not chosen is judged
-//! again from the first account that it gives *after* the decision: what it really had queued and running then, with the
-//! rates known then, and what it would have brought from its slower tiers, as that was priced at the decision. When the answer has ended, three things are known:
+//! One in [`SAMPLE_INTERVAL`] decisions is tracked. Each unselected candidate gets a hindsight TTFT
+//! from its first load report after the decision. When the request completes, in milliseconds:
 //!
-//! - the prediction's error: the real time to the first token less the predicted one;
-//! - the *systematic* part of it, a running mean: the network, the first step, whatever no choice changes;
-//! - the regret: the real time to the first token, less the systematic part, less the best that another candidate would have
-//!   given by its own later account; never below 0.
+//! ```text
+//! error  = actual TTFT - predicted TTFT
+//! bias   = EWMA(error)
+//! regret = max(0, actual TTFT - bias - lowest hindsight TTFT)
+//! ```
 //!
-//! It is an estimate. A candidate's later account also holds what was sent there in between (at most one report's time), its
-//! cached blocks are those that the index knew, and a candidate that gave no account in time does not count.
-//! Bounds: [`OPEN_MAX`] decisions followed at one time.
+//! The bias removes delays that no choice affects, such as the network. The result is approximate:
+//! the report includes later arrivals, cache hits and onboarding times date from the decision, and
+//! candidates that do not report in time are ignored.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::request::Ticket;
+use crate::request::ReservationId;
 use crate::workers::table::Slot;
 
-/// One decision of so many is looked into.
-pub const SHARE: u64 = 16;
-/// Decisions followed at one time.
-const OPEN_MAX: usize = 64;
-/// Weight of one decision in the running means.
-const PACE: f64 = 0.05;
+/// One in this many decisions is sampled.
+pub const SAMPLE_INTERVAL: u64 = 16;
+const MAX_TRACKED: usize = 64;
+const EWMA_ALPHA: f64 = 0.05;
 
-/// Running means over the decisions looked into, milliseconds.
+/// EWMAs over the sampled decisions, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Regret {
-    /// Decisions looked into.
+pub struct RegretStats {
+    /// The number of completed samples.
     pub decisions: u64,
-    /// How far off the predicted time to the first token was, in either direction.
+    /// Absolute error of the TTFT prediction.
     pub error_ms: f64,
-    /// The real one less the predicted one.
+    /// Actual minus predicted TTFT.
     pub bias_ms: f64,
-    /// How much faster another candidate would have been.
+    /// TTFT that the best alternative would have saved.
     pub regret_ms: f64,
 }
 
-/// What a candidate would have had to do for the prompt.
+/// The work a candidate would have done for the prompt.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Work {
-    /// Prompt tokens to compute.
-    pub(crate) computed_tokens: u32,
-    /// Milliseconds to bring blocks from its slower tiers.
-    pub(crate) load_ms: f64,
+pub(crate) struct PrefillWork {
+    pub(crate) prefill_tokens: u32,
+    pub(crate) onboard_ms: f64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Other {
+struct Alternative {
     slot: Slot,
-    work: Work,
-    /// Time to the first token by its first later account.
-    later_ms: Option<f64>,
+    work: PrefillWork,
+    /// `None` until the worker's first load report after the decision.
+    hindsight_ttft_ms: Option<f64>,
 }
 
 #[derive(Debug)]
-struct Followed {
-    ticket: Ticket,
-    at: Duration,
+struct TrackedDecision {
+    reservation: ReservationId,
+    decided_at: Duration,
     predicted_ms: f64,
-    others: Vec<Other>,
+    alternatives: Vec<Alternative>,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Oracle {
-    open: VecDeque<Followed>,
-    /// By slot: candidates of open decisions that have given no later account.
-    awaited: Vec<u32>,
-    mean: Regret,
+pub(crate) struct RegretEstimator {
+    tracked: VecDeque<TrackedDecision>,
+    /// The number of alternatives awaiting a load report, per slot.
+    pending_reports: Vec<u32>,
+    stats: RegretStats,
 }
 
-impl Oracle {
-    /// Follows a decision. `others` are the candidates that were not chosen, each with what it would have to do.
-    pub(crate) fn follow(
+impl RegretEstimator {
+    /// Starts tracking a decision, evicting the oldest at the limit.
+    pub(crate) fn track(
         &mut self,
-        ticket: Ticket,
-        at: Duration,
+        reservation: ReservationId,
+        decided_at: Duration,
         predicted_ms: f64,
-        others: impl Iterator<Item = (Slot, Work)>,
+        alternatives: impl Iterator<Item = (Slot, PrefillWork)>,
     ) {
-        let room = if self.open.len() >= OPEN_MAX { self.open.pop_front() } else { None };
-        if let Some(oldest) = &room {
-            self.forget(&oldest.others);
+        let evicted = if self.tracked.len() >= MAX_TRACKED { self.tracked.pop_front() } else { None };
+        if let Some(oldest) = &evicted {
+            self.cancel_pending(&oldest.alternatives);
         }
-        let mut list = room.map_or_else(Vec::new, |oldest| oldest.others);
-        list.clear();
-        list.extend(others.map(|(slot, work)| Other { slot, work, later_ms: None }));
-        for other in &list {
-            if self.awaited.len() <= other.slot {
-                self.awaited.resize(other.slot + 1, 0);
+        let mut buffer = evicted.map_or_else(Vec::new, |oldest| oldest.alternatives);
+        buffer.clear();
+        buffer.extend(alternatives.map(|(slot, work)| Alternative { slot, work, hindsight_ttft_ms: None }));
+        for alternative in &buffer {
+            if self.pending_reports.len() <= alternative.slot {
+                self.pending_reports.resize(alternative.slot + 1, 0);
             }
-            self.awaited[other.slot] += 1;
+            self.pending_reports[alternative.slot] += 1;
         }
-        self.open.push_back(Followed { ticket, at, predicted_ms, others: list });
+        self.tracked.push_back(TrackedDecision { reservation, decided_at, predicted_ms, alternatives: buffer });
     }
 
-    /// A worker gave its account at `now`; `judge` tells its time to the first token when it computes so many prompt tokens and loads none.
-    pub(crate) fn heard(&mut self, slot: Slot, now: Duration, judge: impl Fn(u32) -> f64) {
-        if self.awaited.get(slot).is_none_or(|awaited| *awaited == 0) {
+    /// Computes the worker's hindsight TTFTs. `predict_ttft_ms` takes a prefill token count and
+    /// excludes onboarding.
+    pub(crate) fn on_load_report(&mut self, slot: Slot, now: Duration, predict_ttft_ms: impl Fn(u32) -> f64) {
+        if self.pending_reports.get(slot).is_none_or(|pending_reports| *pending_reports == 0) {
             return;
         }
-        for followed in self.open.iter_mut().filter(|followed| followed.at < now) {
-            for other in followed.others.iter_mut().filter(|other| other.slot == slot && other.later_ms.is_none()) {
-                other.later_ms = Some(judge(other.work.computed_tokens) + other.work.load_ms);
-                self.awaited[slot] -= 1;
+        for decision in self.tracked.iter_mut().filter(|decision| decision.decided_at < now) {
+            for alternative in decision.alternatives.iter_mut().filter(|alternative| alternative.slot == slot && alternative.hindsight_ttft_ms.is_none()) {
+                alternative.hindsight_ttft_ms = Some(predict_ttft_ms(alternative.work.prefill_tokens) + alternative.work.onboard_ms);
+                self.pending_reports[slot] -= 1;
             }
         }
     }
 
-    /// A worker left: it is no alternative any more.
-    pub(crate) fn vacated(&mut self, slot: Slot) {
-        for followed in &mut self.open {
-            followed.others.retain(|other| other.slot != slot);
+    pub(crate) fn remove_worker(&mut self, slot: Slot) {
+        for decision in &mut self.tracked {
+            decision.alternatives.retain(|alternative| alternative.slot != slot);
         }
-        if let Some(awaited) = self.awaited.get_mut(slot) {
-            *awaited = 0;
+        if let Some(pending_reports) = self.pending_reports.get_mut(slot) {
+            *pending_reports = 0;
         }
     }
 
-    /// The answer has ended; its regret when the decision was followed and some other candidate gave its account.
-    pub(crate) fn ended(&mut self, ticket: Ticket, ttft_ms: f64) -> Option<f64> {
-        let at = self.open.iter().position(|followed| followed.ticket == ticket)?;
-        let followed = self.open.remove(at)?;
-        self.forget(&followed.others);
-        let error = ttft_ms - followed.predicted_ms;
-        let mean = &mut self.mean;
-        // The first ones count by their number, so that the mean does not begin at nothing.
-        mean.decisions += 1;
-        let pace = PACE.max(1.0 / mean.decisions as f64);
-        mean.bias_ms += (error - mean.bias_ms) * pace;
-        mean.error_ms += (error.abs() - mean.error_ms) * pace;
-        let best = followed.others.iter().filter_map(|other| other.later_ms).min_by(f64::total_cmp)?;
-        let regret = (ttft_ms - mean.bias_ms - best).max(0.0);
-        mean.regret_ms += (regret - mean.regret_ms) * pace;
+    /// Returns the regret in milliseconds if the decision was tracked and an alternative has
+    /// reported.
+    pub(crate) fn record_outcome(&mut self, reservation: ReservationId, ttft_ms: f64) -> Option<f64> {
+        let index = self.tracked.iter().position(|decision| decision.reservation == reservation)?;
+        let decision = self.tracked.remove(index)?;
+        self.cancel_pending(&decision.alternatives);
+        let error = ttft_ms - decision.predicted_ms;
+        let stats = &mut self.stats;
+        // Use the arithmetic mean for the first samples to avoid a bias toward zero.
+        stats.decisions += 1;
+        let alpha = EWMA_ALPHA.max(1.0 / stats.decisions as f64);
+        stats.bias_ms += (error - stats.bias_ms) * alpha;
+        stats.error_ms += (error.abs() - stats.error_ms) * alpha;
+        let best = decision.alternatives.iter().filter_map(|alternative| alternative.hindsight_ttft_ms).min_by(f64::total_cmp)?;
+        let regret = (ttft_ms - stats.bias_ms - best).max(0.0);
+        stats.regret_ms += (regret - stats.regret_ms) * alpha;
         Some(regret)
     }
 
-    /// The running means.
-    pub(crate) fn mean(&self) -> Regret {
-        self.mean
+    pub(crate) fn stats(&self) -> RegretStats {
+        self.stats
     }
 
-    fn forget(&mut self, others: &[Other]) {
-        for other in others.iter().filter(|other| other.later_ms.is_none()) {
-            if let Some(awaited) = self.awaited.get_mut(other.slot) {
-                *awaited = awaited.saturating_sub(1);
+    fn cancel_pending(&mut self, alternatives: &[Alternative]) {
+        for alternative in alternatives.iter().filter(|alternative| alternative.hindsight_ttft_ms.is_none()) {
+            if let Some(pending_reports) = self.pending_reports.get_mut(alternative.slot) {
+                *pending_reports = pending_reports.saturating_sub(1);
             }
         }
     }
@@ -161,54 +156,54 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    const fn computes(computed_tokens: u32) -> Work {
-        Work { computed_tokens, load_ms: 0.0 }
+    const fn prefill_work(prefill_tokens: u32) -> PrefillWork {
+        PrefillWork { prefill_tokens, onboard_ms: 0.0 }
     }
 
     #[test]
-    fn what_another_would_have_loaded_takes_its_time() {
-        for (load_ms, expected) in [(0.0, 15.0), (6.0, 9.0), (100.0, 0.0)] {
-            let mut oracle = Oracle::default();
-            oracle.follow(Ticket(1), ms(1), 25.0, [(1, Work { computed_tokens: 10, load_ms })].into_iter());
-            oracle.heard(1, ms(2), f64::from);
-            assert_eq!(oracle.ended(Ticket(1), 25.0), Some(expected), "{load_ms} ms to load");
+    fn hindsight_ttft_includes_onboarding() {
+        for (onboard_ms, expected) in [(0.0, 15.0), (6.0, 9.0), (100.0, 0.0)] {
+            let mut estimator = RegretEstimator::default();
+            estimator.track(ReservationId(1), ms(1), 25.0, [(1, PrefillWork { prefill_tokens: 10, onboard_ms })].into_iter());
+            estimator.on_load_report(1, ms(2), f64::from);
+            assert_eq!(estimator.record_outcome(ReservationId(1), 25.0), Some(expected), "{onboard_ms} ms to load");
         }
     }
 
     #[test]
-    fn regret_is_what_another_would_have_saved_by_its_later_account() {
-        let mut oracle = Oracle::default();
-        // Predictions are 5 ms short whatever is chosen: no choice would change that.
-        for at in 0..200 {
-            let ticket = Ticket(at);
-            oracle.follow(ticket, ms(at * 10), 20.0, [(1, computes(100))].into_iter());
-            oracle.heard(1, ms(at * 10), |_| 0.0);
-            oracle.heard(1, ms(at * 10 + 1), |missed| f64::from(missed) * 0.5);
-            oracle.heard(1, ms(at * 10 + 2), |_| 0.0);
-            assert_eq!(oracle.ended(ticket, 25.0), Some(0.0), "only the first later account counts");
+    fn regret_uses_first_report_after_decision() {
+        let mut estimator = RegretEstimator::default();
+        // A constant 5 ms error is bias, not regret.
+        for index in 0..200 {
+            let reservation = ReservationId(index);
+            estimator.track(reservation, ms(index * 10), 20.0, [(1, prefill_work(100))].into_iter());
+            estimator.on_load_report(1, ms(index * 10), |_| 0.0);
+            estimator.on_load_report(1, ms(index * 10 + 1), |tokens| f64::from(tokens) * 0.5);
+            estimator.on_load_report(1, ms(index * 10 + 2), |_| 0.0);
+            assert_eq!(estimator.record_outcome(reservation, 25.0), Some(0.0), "only the first report after the decision counts");
         }
-        assert!((oracle.mean().bias_ms - 5.0).abs() < 1e-6 && (oracle.mean().error_ms - 5.0).abs() < 1e-6);
-        let ticket = Ticket(300);
-        oracle.follow(ticket, ms(5_000), 20.0, [(0, computes(7)), (1, computes(10)), (2, computes(10))].into_iter());
-        oracle.heard(1, ms(5_001), f64::from);
-        oracle.heard(2, ms(5_001), |_| 15.0);
-        let regret = oracle.ended(ticket, 25.0).expect("two gave their account");
+        assert!((estimator.stats().bias_ms - 5.0).abs() < 1e-6 && (estimator.stats().error_ms - 5.0).abs() < 1e-6);
+        let reservation = ReservationId(300);
+        estimator.track(reservation, ms(5_000), 20.0, [(0, prefill_work(7)), (1, prefill_work(10)), (2, prefill_work(10))].into_iter());
+        estimator.on_load_report(1, ms(5_001), f64::from);
+        estimator.on_load_report(2, ms(5_001), |_| 15.0);
+        let regret = estimator.record_outcome(reservation, 25.0).expect("two alternatives reported");
         assert!((regret - 10.0).abs() < 1e-6, "{regret}");
-        assert!(oracle.mean().regret_ms > 0.0 && oracle.mean().decisions == 201);
+        assert!(estimator.stats().regret_ms > 0.0 && estimator.stats().decisions == 201);
     }
 
     #[test]
-    fn what_is_followed_is_bounded_and_given_back() {
-        let mut oracle = Oracle::default();
-        for at in 0..1_000 {
-            oracle.follow(Ticket(at), ms(at), 1.0, (0..4).map(|slot| (slot, computes(1))));
+    fn tracking_is_bounded_and_cleaned_up() {
+        let mut estimator = RegretEstimator::default();
+        for index in 0..1_000 {
+            estimator.track(ReservationId(index), ms(index), 1.0, (0..4).map(|slot| (slot, prefill_work(1))));
         }
-        assert_eq!((oracle.open.len(), oracle.awaited.as_slice()), (OPEN_MAX, [64; 4].as_slice()));
-        assert_eq!(oracle.ended(Ticket(3), 1.0), None, "forgotten");
-        oracle.vacated(3);
-        for at in 0..1_000 {
-            assert_eq!(oracle.ended(Ticket(at), 1.0), None, "nobody gave an account");
+        assert_eq!((estimator.tracked.len(), estimator.pending_reports.as_slice()), (MAX_TRACKED, [64; 4].as_slice()));
+        assert_eq!(estimator.record_outcome(ReservationId(3), 1.0), None, "evicted");
+        estimator.remove_worker(3);
+        for index in 0..1_000 {
+            assert_eq!(estimator.record_outcome(ReservationId(index), 1.0), None, "no alternative reported");
         }
-        assert_eq!((oracle.open.len(), oracle.awaited.as_slice()), (0, [0; 4].as_slice()));
+        assert_eq!((estimator.tracked.len(), estimator.pending_reports.as_slice()), (0, [0; 4].as_slice()));
     }
 }

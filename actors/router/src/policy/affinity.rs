@@ -1,110 +1,110 @@
-//! Policies that keep like with like by a hash, without knowing any cache.
+//! Session and prefix affinity by rendezvous hashing with bounded loads (Mirrokni, Thorup,
+//! Zadimoghaddam 2018).
 
 use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
 
-use super::Question;
+use super::ScoringContext;
 use super::Scorer;
-use super::first_block;
+use super::prefix_key;
 use crate::hash::mix;
 use crate::workers::table::Slot;
 
-/// A worker with so many requests is not overloaded, however idle the others are.
-const AT_EASE: f64 = 4.0;
+/// A worker with at most this many sequences is never considered overloaded.
+const MIN_LOAD_BOUND: f64 = 4.0;
 
-/// Requests whose prompts begin alike go to one worker, by rendezvous over the prompt's first blocks, while that worker
-/// has at most `overload` times the mean load.
+/// Routes prompts with the same prefix to the same worker unless that worker is overloaded.
 #[derive(Debug, Clone, Copy)]
-pub struct PrefixHash {
-    /// Blocks looked at; prompts that are equal in these are alike.
+pub struct PrefixHashScorer {
+    /// The number of leading blocks to hash.
     pub blocks: usize,
-    /// Times the mean load at which the next in rank takes over; above 1.
-    pub overload: f64,
-    rank: Rank,
+    /// The multiple of the mean load above which requests spill to the next worker; at least 1.
+    pub load_factor: f64,
+    rank: AffinityRank,
 }
 
-impl PrefixHash {
-    /// Of so many blocks, with a bound on load (consistent hashing with bounded loads: Mirrokni, Thorup, Zadimoghaddam 2018).
+impl PrefixHashScorer {
+    /// Creates a scorer that hashes the first `blocks` blocks.
     #[must_use]
-    pub fn new(blocks: usize, overload: f64) -> Self {
-        Self { blocks, overload, rank: Rank::default() }
+    pub fn new(blocks: usize, load_factor: f64) -> Self {
+        Self { blocks, load_factor, rank: AffinityRank::default() }
     }
 }
 
-impl Scorer for PrefixHash {
+impl Scorer for PrefixHashScorer {
     fn name(&self) -> &'static str {
         "prefix-hash"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) {
-        let bound = load_bound(question, self.overload);
-        self.rank = Rank { key: first_block(question.ask.hashes, self.blocks), bound };
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) {
+        let max_load = load_bound(ctx, self.load_factor);
+        self.rank = AffinityRank { key: prefix_key(ctx.request.hashes, self.blocks), max_load };
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        self.rank.cost(question, slot)
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        self.rank.cost(ctx, slot)
     }
 }
 
-/// Requests of one session go to one worker: always (`hard`), or while that worker has at most `overload` times the
-/// mean load. Requests without a session go to the least loaded.
+/// Routes requests of one session to the same worker. Requests without a session go to the least
+/// loaded worker.
 #[derive(Debug, Clone, Copy)]
-pub struct Session {
-    /// Never move a session while its worker lives.
+pub struct SessionScorer {
+    /// Whether sessions stay on their worker regardless of load.
     pub hard: bool,
-    /// Times the mean load at which a session moves.
-    pub overload: f64,
-    rank: Rank,
+    /// The multiple of the mean load above which a session moves.
+    pub load_factor: f64,
+    rank: AffinityRank,
 }
 
-impl Session {
-    /// See the type.
+impl SessionScorer {
+    /// Creates a scorer. `load_factor` is ignored if `hard` is set.
     #[must_use]
-    pub fn new(hard: bool, overload: f64) -> Self {
-        Self { hard, overload, rank: Rank::default() }
+    pub fn new(hard: bool, load_factor: f64) -> Self {
+        Self { hard, load_factor, rank: AffinityRank::default() }
     }
 }
 
-impl Scorer for Session {
+impl Scorer for SessionScorer {
     fn name(&self) -> &'static str {
         "session"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) {
-        let bound = if self.hard { f64::MAX } else { load_bound(question, self.overload) };
-        let key = question.ask.session.map(|session| {
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) {
+        let max_load = if self.hard { f64::MAX } else { load_bound(ctx, self.load_factor) };
+        let key = ctx.request.session.map(|session| {
             let mut hasher = XxHash3_64::with_seed(0);
             hasher.write(session.as_bytes());
             hasher.finish()
         });
-        self.rank = Rank { key, bound };
+        self.rank = AffinityRank { key, max_load };
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        self.rank.cost(question, slot)
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        self.rank.cost(ctx, slot)
     }
 }
 
-/// What keeps a request together with others, if anything does, and the load up to which its worker keeps it.
+/// The affinity key and load bound of the current request.
 #[derive(Debug, Clone, Copy, Default)]
-struct Rank {
+struct AffinityRank {
     key: Option<u64>,
-    bound: f64,
+    max_load: f64,
 }
 
-impl Rank {
-    /// A worker's rank for the key in [0, 1), the lowest wins; one over the bound comes after all that are not. Without a key
-    /// the least loaded.
-    fn cost(self, question: &Question<'_>, slot: Slot) -> f64 {
-        let load = f64::from(question.fleet.in_flight(slot));
+impl AffinityRank {
+    /// Returns the rendezvous rank in `[0, 1)`, plus 1 if the worker is overloaded. Without a key,
+    /// returns the load.
+    fn cost(self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        let load = f64::from(ctx.workers.in_flight(slot));
         let Some(key) = self.key else { return load };
-        let rank = (mix(question.fleet.key(slot), key) >> 11) as f64 / (1u64 << 53) as f64;
-        if load + 1.0 > self.bound { rank + 1.0 } else { rank }
+        let rank = (mix(ctx.workers.hash_key(slot), key) >> 11) as f64 / (1u64 << 53) as f64;
+        if load + 1.0 > self.max_load { rank + 1.0 } else { rank }
     }
 }
 
-fn load_bound(question: &Question<'_>, overload: f64) -> f64 {
-    let mean = (question.fleet.in_flight_total() + 1) as f64 / question.fleet.len().max(1) as f64;
-    (mean * overload).ceil().max(AT_EASE)
+fn load_bound(ctx: &ScoringContext<'_>, load_factor: f64) -> f64 {
+    let mean = (ctx.workers.in_flight_total() + 1) as f64 / ctx.workers.len().max(1) as f64;
+    (mean * load_factor).ceil().max(MIN_LOAD_BOUND)
 }

@@ -1,126 +1,127 @@
-//! Small parts: what is loaded, what is missing, what is far; in turn, at random.
+//! Baseline scorers and pickers: load, cache misses, utilization, topology, round robin and random.
 
 use super::Params;
 use super::Picker;
 use super::PolicyError;
-use super::Question;
+use super::ScoringContext;
 use super::Scorer;
 use super::filters;
 use crate::hash::mix;
 use crate::workers::table::Slot;
 
-/// `load`: sequences on a worker.
+/// `load`: the number of in-flight sequences.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LeastLoaded;
+pub struct LoadScorer;
 
-impl Scorer for LeastLoaded {
+impl Scorer for LoadScorer {
     fn name(&self) -> &'static str {
         "load"
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        f64::from(question.fleet.in_flight(slot))
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        f64::from(ctx.workers.in_flight(slot))
     }
 }
 
-/// `prefix`: the share of the prompt that a worker would have to compute, 0 to 1.
+/// `prefix`: the uncached fraction of the prompt, from 0 to 1.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Missing;
+pub struct PrefixMissScorer;
 
-impl Scorer for Missing {
+impl Scorer for PrefixMissScorer {
     fn name(&self) -> &'static str {
         "prefix"
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        f64::from(question.missed_tokens(slot)) / f64::from(question.ask.prompt_tokens.max(1))
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        f64::from(ctx.uncached_tokens(slot)) / f64::from(ctx.request.prompt_tokens.max(1))
     }
 }
 
-/// `batch-utilization`: sequences on a worker for each place in its batch; 1 is full. 0 where the places are not known.
+/// `batch-utilization`: in-flight sequences divided by `max_num_seqs`, or 0 if that is unknown.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Fill;
+pub struct BatchUtilizationScorer;
 
-impl Scorer for Fill {
+impl Scorer for BatchUtilizationScorer {
     fn name(&self) -> &'static str {
         "batch-utilization"
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        match question.fleet.places[slot].sequences {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        match ctx.workers.limits[slot].max_num_seqs {
             0 => 0.0,
-            places => f64::from(question.fleet.in_flight(slot)) / f64::from(places),
+            max_num_seqs => f64::from(ctx.workers.in_flight(slot)) / f64::from(max_num_seqs),
         }
     }
 }
 
-/// `kv`: the share of a worker's KV blocks that live requests hold, 0 to 1. 0 where the blocks are not known.
+/// `kv`: the fraction of KV blocks in use, or 0 if the pool size is unknown.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct KvUse;
+pub struct KvUtilizationScorer;
 
-impl Scorer for KvUse {
+impl Scorer for KvUtilizationScorer {
     fn name(&self) -> &'static str {
         "kv"
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        match question.fleet.places[slot].blocks {
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        match ctx.workers.limits[slot].kv_blocks {
             0 => 0.0,
-            blocks => question.fleet.blocks(slot) as f64 / f64::from(blocks),
+            blocks => ctx.workers.used_blocks(slot) as f64 / f64::from(blocks),
         }
     }
 }
 
-/// `topology`: 1 on a worker elsewhere than where the request came in, 0 near it. Its weight is what the way costs.
+/// `topology`: 0 if the worker shares the request origin's topology label, otherwise 1. The weight
+/// sets the penalty.
 #[derive(Debug, Clone)]
-pub struct Far {
+pub struct TopologyScorer {
     label: String,
-    near: Vec<bool>,
+    is_local: Vec<bool>,
 }
 
-impl Far {
-    pub(super) fn make(params: &mut Params) -> Result<Self, PolicyError> {
-        let label = params.text("label")?.unwrap_or_else(|| "zone".to_owned());
-        Ok(Self { label, near: Vec::new() })
+impl TopologyScorer {
+    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
+        let label = params.string("label")?.unwrap_or_else(|| "zone".to_owned());
+        Ok(Self { label, is_local: Vec::new() })
     }
 }
 
-impl Scorer for Far {
+impl Scorer for TopologyScorer {
     fn name(&self) -> &'static str {
         "topology"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) {
-        if !filters::near(question, &self.label, &mut self.near) {
-            self.near.clear();
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) {
+        if !filters::match_origin(ctx, &self.label, &mut self.is_local) {
+            self.is_local.clear();
         }
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        let near = self.near.get(question.fleet.label_set(slot)).copied().unwrap_or(true);
-        if near { 0.0 } else { 1.0 }
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        let is_local = self.is_local.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(true);
+        if is_local { 0.0 } else { 1.0 }
     }
 }
 
-/// `round-robin`: the next one in turn.
+/// `round-robin`: picks the least recently selected worker.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Turns;
+pub struct RoundRobin;
 
-impl Picker for Turns {
-    fn pick(&mut self, question: &Question<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
-        // The one chosen longest ago is the next in turn also when workers come and go.
-        let oldest = slots.iter().min_by_key(|slot| (question.fleet.chosen[**slot], **slot));
+impl Picker for RoundRobin {
+    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
+        // Unlike a cursor, this stays fair when workers join and leave.
+        let oldest = slots.iter().min_by_key(|slot| (ctx.workers.last_selected[**slot], **slot));
         (oldest.copied().unwrap_or_default(), slots.len())
     }
 }
 
-/// `random`: any one.
+/// `random`: picks uniformly at random.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct AnyOf;
+pub struct Random;
 
-impl Picker for AnyOf {
-    fn pick(&mut self, question: &Question<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
-        let at = mix(question.draw, 1) % slots.len().max(1) as u64;
-        (slots.get(at as usize).copied().unwrap_or_default(), slots.len())
+impl Picker for Random {
+    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], _costs: &[f64]) -> (Slot, usize) {
+        let index = mix(ctx.seed, 1) % slots.len().max(1) as u64;
+        (slots.get(index as usize).copied().unwrap_or_default(), slots.len())
     }
 }

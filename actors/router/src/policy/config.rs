@@ -1,15 +1,13 @@
-//! Policies by name and from configuration.
+//! Policy presets and configuration parsing.
 //!
 //! ```toml
 //! [policy]
-//! name = "starling"                                    # a preset: its scorers and its picker
-//! # or composed; each given list replaces the preset's:
+//! name = "starling" # the preset
+//! # Optional. Filters add to the built-in ones; scorers and picker replace the preset's.
 //! filters = [{ name = "labels", selector = "!spot" }, { name = "topology", label = "zone", prefer = true }]
 //! scorers = [{ name = "latency" }, { name = "topology", weight = 5.0 }]
 //! picker = { name = "softmin", temperature = 0.1 }
 //! ```
-//!
-//! Called by the program's configuration, which makes a [`Table`] of a file. Pure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,66 +17,66 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::Adapted;
-use super::AnyOf;
-use super::Cost;
-use super::Dynamo;
+use super::LoraFilter;
+use super::Random;
+use super::LatencyScorer;
+use super::DynamoScorer;
 use super::DynamoWeights;
-use super::Excluded;
-use super::Fairest;
-use super::Far;
-use super::Fill;
+use super::ExclusionFilter;
+use super::BalancedPicker;
+use super::TopologyScorer;
+use super::BatchUtilizationScorer;
 use super::Filter;
 use super::KvCapacityFilter;
-use super::KvUse;
-use super::LeastLoaded;
-use super::Lowest;
-use super::Missing;
-use super::Needed;
+use super::KvUtilizationScorer;
+use super::LoadScorer;
+use super::LowestCostPicker;
+use super::PrefixMissScorer;
+use super::LabelFilter;
 use super::Params;
 use super::Picker;
-use super::Pinned;
+use super::PinnedWorkerFilter;
 use super::Policy;
 use super::PolicyError;
-use super::PrefixHash;
-use super::Revised;
+use super::PrefixHashScorer;
+use super::RevisionFilter;
 use super::Scorer;
-use super::Selected;
-use super::Session;
+use super::RequestSelectorFilter;
+use super::SessionScorer;
 use super::Softmin;
 use super::Table;
-use super::Tainted;
-use super::Topology;
-use super::Turns;
-use super::TwoDraws;
+use super::TaintFilter;
+use super::TopologyFilter;
+use super::RoundRobin;
+use super::PowerOfTwoChoices;
 use super::Value;
 use super::params::list;
 
-/// The presets.
+/// A built-in policy preset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PolicyName {
-    /// Cost in milliseconds; the default.
+    /// Lowest predicted latency cost in milliseconds.
     #[default]
     Starling,
     /// NVIDIA Dynamo's published cost in blocks.
     Dynamo,
-    /// One after the other.
+    /// The least recently selected worker.
     RoundRobin,
-    /// Any.
+    /// A uniformly random worker.
     Random,
-    /// The less loaded of two drawn.
+    /// Power of two choices: the less loaded of two random workers.
     P2c,
-    /// The fewest requests.
+    /// The worker with the fewest in-flight sequences.
     LeastLoaded,
     /// Sticky by session while the worker is not overloaded.
     Session,
-    /// Sticky by the beginning of the prompt while the worker is not overloaded.
+    /// Sticky by prompt prefix while the worker is not overloaded.
     PrefixHash,
 }
 
 impl PolicyName {
-    /// All of them.
+    /// All presets.
     pub const ALL: [Self; 8] = [
         Self::Starling,
         Self::Dynamo,
@@ -90,7 +88,7 @@ impl PolicyName {
         Self::PrefixHash,
     ];
 
-    /// As it is written.
+    /// Returns the name used in configuration.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -105,8 +103,8 @@ impl PolicyName {
         }
     }
 
-    /// Its scorer, if it looks at costs, and its picker.
-    const fn parts(self) -> (Option<&'static str>, &'static str) {
+    /// Returns the names of the preset's scorer, if any, and picker.
+    const fn components(self) -> (Option<&'static str>, &'static str) {
         match self {
             Self::Starling => (Some("latency"), "balanced"),
             Self::Dynamo => (Some("dynamo"), "lowest"),
@@ -130,63 +128,63 @@ impl FromStr for PolicyName {
     }
 }
 
-/// One filter, scorer or picker by its name, with its settings.
+/// The configuration of one filter, scorer or picker.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Part {
-    /// Its name.
+pub struct ComponentConfig {
+    /// The name of a built-in or custom component.
     pub name: String,
-    /// Of a scorer: times its cost. Finite and not 0.
+    /// The cost multiplier of a scorer; finite and nonzero.
     pub weight: f64,
-    /// What else is said about it.
+    /// Component-specific settings.
     pub settings: Table,
 }
 
-impl Part {
-    /// A part with the settings it has by itself, of weight 1.
+impl ComponentConfig {
+    /// Returns a component with default settings and weight 1.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self { name: name.to_owned(), weight: 1.0, settings: Table::new() }
     }
 
-    /// A name, or a table with a name in it.
-    fn read(at: &str, value: Value, weighs: bool) -> Result<Self, PolicyError> {
+    /// Parses a bare name or a table with a `name` key.
+    fn parse(path: &str, value: Value, has_weight: bool) -> Result<Self, PolicyError> {
         let mut settings = match value {
-            Value::Text(name) => return Ok(Self::named(&name)),
+            Value::String(name) => return Ok(Self::named(&name)),
             Value::Table(table) => table,
-            _ => return Err(PolicyError::new(at, "must be a name, or a table such as { name = \"load\" }")),
+            _ => return Err(PolicyError::new(path, "must be a name, or a table such as { name = \"load\" }")),
         };
         let name = match settings.remove("name") {
-            Some(Value::Text(name)) => name,
-            Some(_) => return Err(PolicyError::new(format!("{at}.name"), "must be a text")),
-            None => return Err(PolicyError::new(format!("{at}.name"), "is missing")),
+            Some(Value::String(name)) => name,
+            Some(_) => return Err(PolicyError::new(format!("{path}.name"), "must be a string")),
+            None => return Err(PolicyError::new(format!("{path}.name"), "is missing")),
         };
-        let weight = match settings.remove("weight").filter(|_| weighs) {
+        let weight = match settings.remove("weight").filter(|_| has_weight) {
             None => 1.0,
             Some(Value::Float(weight)) => weight,
             Some(Value::Int(weight)) => weight as f64,
             Some(_) => f64::NAN,
         };
         if !weight.is_finite() || weight == 0.0 {
-            return Err(PolicyError::new(format!("{at}.weight"), "must be a finite number that is not 0"));
+            return Err(PolicyError::new(format!("{path}.weight"), "must be a finite number that is not 0"));
         }
         Ok(Self { name, weight, settings })
     }
 }
 
-/// What a file says about the policy.
+/// The `[policy]` configuration section.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(try_from = "Table")]
 pub struct PolicyConfig {
     /// The preset.
     pub name: PolicyName,
-    /// Filters beside those that every policy has.
-    pub filters: Vec<Part>,
+    /// Filters added to the built-in ones.
+    pub filters: Vec<ComponentConfig>,
     /// Scorers instead of the preset's.
-    pub scorers: Vec<Part>,
+    pub scorers: Vec<ComponentConfig>,
     /// A picker instead of the preset's.
-    pub picker: Option<Part>,
-    /// Parts of the program's own.
-    pub custom: Custom,
+    pub picker: Option<ComponentConfig>,
+    /// Components registered by the application.
+    pub custom: CustomComponents,
 }
 
 impl TryFrom<Table> for PolicyConfig {
@@ -194,174 +192,170 @@ impl TryFrom<Table> for PolicyConfig {
 
     fn try_from(table: Table) -> Result<Self, PolicyError> {
         let mut params = Params::new("policy", table);
-        let name = params.text("name")?.map(|name| name.parse()).transpose()?.unwrap_or_default();
-        let parts = |params: &mut Params, key: &'static str, weighs: bool| {
+        let name = params.string("name")?.map(|name| name.parse()).transpose()?.unwrap_or_default();
+        let parse_list = |params: &mut Params, key: &'static str, has_weight: bool| {
             let numbered = list(params, key)?.into_iter().enumerate();
             numbered
-                .map(|(at, value)| Part::read(&format!("policy.{key}[{at}]"), value, weighs))
+                .map(|(index, value)| ComponentConfig::parse(&format!("policy.{key}[{index}]"), value, has_weight))
                 .collect::<Result<Vec<_>, _>>()
         };
-        let filters: Vec<Part> = parts(&mut params, "filters", false)?;
-        let scorers: Vec<Part> = parts(&mut params, "scorers", true)?;
-        let picker = params.take("picker").map(|value| Part::read("policy.picker", value, false)).transpose()?;
-        params.done()?;
-        Ok(Self { name, filters, scorers, picker, custom: Custom::default() })
+        let filters: Vec<ComponentConfig> = parse_list(&mut params, "filters", false)?;
+        let scorers: Vec<ComponentConfig> = parse_list(&mut params, "scorers", true)?;
+        let picker = params.take("picker").map(|value| ComponentConfig::parse("policy.picker", value, false)).transpose()?;
+        params.finish()?;
+        Ok(Self { name, filters, scorers, picker, custom: CustomComponents::default() })
     }
 }
 
-/// Makes a part from its settings.
-type Make<T> = dyn Fn(&mut Params) -> Result<Box<T>, PolicyError> + Send + Sync;
+type ComponentFactory<T> = dyn Fn(&mut Params) -> Result<Box<T>, PolicyError> + Send + Sync;
 
-/// A part that comes with Starling: its name and how it is made.
-type Known<T> = (&'static str, fn(&mut Params) -> Result<Box<T>, PolicyError>);
+type BuiltinComponent<T> = (&'static str, fn(&mut Params) -> Result<Box<T>, PolicyError>);
 
-/// Parts that a program brings, by name.
+/// Application-defined filters and scorers, by name.
 #[derive(Clone, Default)]
-pub struct Custom {
-    filters: BTreeMap<String, Arc<Make<dyn Filter>>>,
-    scorers: BTreeMap<String, Arc<Make<dyn Scorer>>>,
+pub struct CustomComponents {
+    filters: BTreeMap<String, Arc<ComponentFactory<dyn Filter>>>,
+    scorers: BTreeMap<String, Arc<ComponentFactory<dyn Scorer>>>,
 }
 
-impl fmt::Debug for Custom {
+impl fmt::Debug for CustomComponents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.filters.keys()).entries(self.scorers.keys()).finish()
     }
 }
 
-impl PartialEq for Custom {
-    /// Two are equal when they know the same names.
+impl PartialEq for CustomComponents {
+    /// Compares only the registered names.
     fn eq(&self, other: &Self) -> bool {
         self.filters.keys().eq(other.filters.keys()) && self.scorers.keys().eq(other.scorers.keys())
     }
 }
 
-/// Blocks that `prefix-hash` looks at, and how far over the mean load sticky policies go.
-const PREFIX_BLOCKS: u32 = 16;
-const OVERLOAD: f64 = 1.25;
+const DEFAULT_PREFIX_BLOCKS: u32 = 16;
+const DEFAULT_LOAD_FACTOR: f64 = 1.25;
 
-const FILTERS: &[Known<dyn Filter>] = &[
-    ("labels", |params| Ok(Box::new(Needed::make(params)?))),
-    ("topology", |params| Ok(Box::new(Topology::make(params)?))),
+const FILTERS: &[BuiltinComponent<dyn Filter>] = &[
+    ("labels", |params| Ok(Box::new(LabelFilter::from_params(params)?))),
+    ("topology", |params| Ok(Box::new(TopologyFilter::from_params(params)?))),
 ];
 
-const SCORERS: &[Known<dyn Scorer>] = &[
-    ("latency", |params| Ok(Box::new(Cost::make(params)?))),
-    ("dynamo", |params| Ok(Box::new(Dynamo::new(DynamoWeights::read(params)?)))),
-    ("load", |_| Ok(Box::new(LeastLoaded))),
-    ("batch-utilization", |_| Ok(Box::new(Fill))),
-    ("kv", |_| Ok(Box::new(KvUse))),
-    ("prefix", |_| Ok(Box::new(Missing))),
-    ("topology", |params| Ok(Box::new(Far::make(params)?))),
+const SCORERS: &[BuiltinComponent<dyn Scorer>] = &[
+    ("latency", |params| Ok(Box::new(LatencyScorer::from_params(params)?))),
+    ("dynamo", |params| Ok(Box::new(DynamoScorer::new(DynamoWeights::from_params(params)?)))),
+    ("load", |_| Ok(Box::new(LoadScorer))),
+    ("batch-utilization", |_| Ok(Box::new(BatchUtilizationScorer))),
+    ("kv", |_| Ok(Box::new(KvUtilizationScorer))),
+    ("prefix", |_| Ok(Box::new(PrefixMissScorer))),
+    ("topology", |params| Ok(Box::new(TopologyScorer::from_params(params)?))),
     ("session", |params| {
-        Ok(Box::new(Session::new(params.truth("hard")?, params.number("overload", 1.0..=100.0, OVERLOAD)?)))
+        Ok(Box::new(SessionScorer::new(params.boolean("hard")?, params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?)))
     }),
     ("prefix-hash", |params| {
-        let blocks = params.count("blocks", 1..=1024, PREFIX_BLOCKS)? as usize;
-        Ok(Box::new(PrefixHash::new(blocks, params.number("overload", 1.0..=100.0, OVERLOAD)?)))
+        let blocks = params.integer("blocks", 1..=1024, DEFAULT_PREFIX_BLOCKS)? as usize;
+        Ok(Box::new(PrefixHashScorer::new(blocks, params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?)))
     }),
 ];
 
-const PICKERS: &[Known<dyn Picker>] = &[
+const PICKERS: &[BuiltinComponent<dyn Picker>] = &[
     ("balanced", |params| {
-        let Fairest { share, ms } = Fairest::default();
-        let (share, ms) = (params.number("tolerance", 0.0..=1.0, share)?, params.number("tolerance-ms", 0.0..=60_000.0, ms)?);
-        Ok(Box::new(Fairest { share, ms }))
+        let BalancedPicker { tolerance, tolerance_ms } = BalancedPicker::default();
+        let (tolerance, tolerance_ms) = (params.number("tolerance", 0.0..=1.0, tolerance)?, params.number("tolerance-ms", 0.0..=60_000.0, tolerance_ms)?);
+        Ok(Box::new(BalancedPicker { tolerance, tolerance_ms }))
     }),
-    ("lowest", |_| Ok(Box::new(Lowest))),
-    ("softmin", |params| Ok(Box::new(Softmin::make(params)?))),
-    ("p2c", |_| Ok(Box::new(TwoDraws))),
-    ("round-robin", |_| Ok(Box::new(Turns))),
-    ("random", |_| Ok(Box::new(AnyOf))),
+    ("lowest", |_| Ok(Box::new(LowestCostPicker))),
+    ("softmin", |params| Ok(Box::new(Softmin::from_params(params)?))),
+    ("p2c", |_| Ok(Box::new(PowerOfTwoChoices))),
+    ("round-robin", |_| Ok(Box::new(RoundRobin))),
+    ("random", |_| Ok(Box::new(Random))),
 ];
 
 impl PolicyConfig {
-    /// A preset.
+    /// Returns the configuration of a preset.
     #[must_use]
     pub fn named(name: PolicyName) -> Self {
         Self { name, ..Self::default() }
     }
 
-    /// As it is, with a scorer of one's own that the configuration may name. One of that name which comes with Starling is
-    /// hidden by it.
+    /// Registers a custom scorer, overriding any built-in scorer of the same name.
     #[must_use]
     pub fn with_scorer<S: Scorer + 'static>(
         mut self,
         name: &str,
-        make: impl Fn(&mut Params) -> Result<S, PolicyError> + Send + Sync + 'static,
+        factory: impl Fn(&mut Params) -> Result<S, PolicyError> + Send + Sync + 'static,
     ) -> Self {
-        let boxed = move |params: &mut Params| make(params).map(|made| Box::new(made) as Box<dyn Scorer>);
+        let boxed = move |params: &mut Params| factory(params).map(|instance| Box::new(instance) as Box<dyn Scorer>);
         self.custom.scorers.insert(name.to_owned(), Arc::new(boxed));
         self
     }
 
-    /// As it is, with a filter of one's own; see [`Self::with_scorer`].
+    /// Registers a custom filter, overriding any built-in filter of the same name.
     #[must_use]
     pub fn with_filter<F: Filter + 'static>(
         mut self,
         name: &str,
-        make: impl Fn(&mut Params) -> Result<F, PolicyError> + Send + Sync + 'static,
+        factory: impl Fn(&mut Params) -> Result<F, PolicyError> + Send + Sync + 'static,
     ) -> Self {
-        let boxed = move |params: &mut Params| make(params).map(|made| Box::new(made) as Box<dyn Filter>);
+        let boxed = move |params: &mut Params| factory(params).map(|instance| Box::new(instance) as Box<dyn Filter>);
         self.custom.filters.insert(name.to_owned(), Arc::new(boxed));
         self
     }
 
-    /// What receipts call it: the preset, or `composed` when its costs or its picker are not the preset's.
+    /// Returns the preset's name, or `composed` if its scorers or picker are overridden.
     #[must_use]
     pub fn label(&self) -> &'static str {
         if self.scorers.is_empty() && self.picker.is_none() { self.name.as_str() } else { "composed" }
     }
 
-    /// The policy.
+    /// Instantiates the policy.
     ///
     /// # Errors
-    /// Names the key that is wrong, and what would be right.
+    /// Fails on an unknown component or an invalid setting.
     pub fn build(&self) -> Result<Policy, PolicyError> {
-        let (scorer, picker) = self.name.parts();
+        let (scorer, picker) = self.name.components();
         let mut filters: Vec<Box<dyn Filter>> = vec![
-            Box::new(Excluded),
-            Box::new(Pinned::default()),
-            Box::new(Selected::default()),
-            Box::new(Revised::default()),
-            Box::new(Adapted::default()),
+            Box::new(ExclusionFilter),
+            Box::new(PinnedWorkerFilter::default()),
+            Box::new(RequestSelectorFilter::default()),
+            Box::new(RevisionFilter::default()),
+            Box::new(LoraFilter::default()),
             Box::new(KvCapacityFilter::default()),
-            Box::new(Tainted::default()),
+            Box::new(TaintFilter::default()),
         ];
-        for (at, part) in self.filters.iter().enumerate() {
-            filters.push(make(&format!("policy.filters[{at}]"), "filter", part, FILTERS, &self.custom.filters)?);
+        for (index, component) in self.filters.iter().enumerate() {
+            filters.push(build_component(&format!("policy.filters[{index}]"), "filter", component, FILTERS, &self.custom.filters)?);
         }
-        let preset = scorer.filter(|_| self.scorers.is_empty()).map(Part::named);
+        let preset = scorer.filter(|_| self.scorers.is_empty()).map(ComponentConfig::named);
         let mut scorers = Vec::new();
-        for (at, part) in preset.iter().chain(&self.scorers).enumerate() {
-            let made = make(&format!("policy.scorers[{at}]"), "scorer", part, SCORERS, &self.custom.scorers)?;
-            scorers.push((part.weight, made));
+        for (index, component) in preset.iter().chain(&self.scorers).enumerate() {
+            let instance = build_component(&format!("policy.scorers[{index}]"), "scorer", component, SCORERS, &self.custom.scorers)?;
+            scorers.push((component.weight, instance));
         }
         // The tolerance of `balanced` is in milliseconds.
-        let in_ms = self.scorers.is_empty() || self.scorers.iter().any(|part| part.name == "latency");
-        let picker = Part::named(if in_ms { picker } else { "lowest" });
+        let uses_latency_cost = self.scorers.is_empty() || self.scorers.iter().any(|component| component.name == "latency");
+        let picker = ComponentConfig::named(if uses_latency_cost { picker } else { "lowest" });
         let picker = self.picker.as_ref().unwrap_or(&picker);
-        let picker = make("policy.picker", "picker", picker, PICKERS, &BTreeMap::new())?;
+        let picker = build_component("policy.picker", "picker", picker, PICKERS, &BTreeMap::new())?;
         Ok(Policy::new(self.label(), filters, scorers, picker))
     }
 }
 
-/// A part by its name: the program's own first, then those that come with Starling.
-fn make<T: ?Sized>(
-    at: &str,
-    what: &str,
-    part: &Part,
-    ours: &[Known<T>],
-    custom: &BTreeMap<String, Arc<Make<T>>>,
+/// Instantiates a component by name. Custom components take precedence.
+fn build_component<T: ?Sized>(
+    path: &str,
+    kind: &str,
+    component: &ComponentConfig,
+    builtins: &[BuiltinComponent<T>],
+    custom: &BTreeMap<String, Arc<ComponentFactory<T>>>,
 ) -> Result<Box<T>, PolicyError> {
-    let mut params = Params::new(at, part.settings.clone());
-    let made = match (custom.get(&part.name), ours.iter().find(|(name, _)| *name == part.name)) {
-        (Some(make), _) => make(&mut params)?,
-        (None, Some((_, make))) => make(&mut params)?,
+    let mut params = Params::new(path, component.settings.clone());
+    let instance = match (custom.get(&component.name), builtins.iter().find(|(name, _)| *name == component.name)) {
+        (Some(factory), _) => factory(&mut params)?,
+        (None, Some((_, factory))) => factory(&mut params)?,
         (None, None) => {
-            let known = ours.iter().map(|(name, _)| *name).chain(custom.keys().map(String::as_str));
-            return Err(PolicyError::unknown(format!("{at}.name"), what, &part.name, known));
+            let known = builtins.iter().map(|(name, _)| *name).chain(custom.keys().map(String::as_str));
+            return Err(PolicyError::unknown(format!("{path}.name"), kind, &component.name, known));
         }
     };
-    params.done()?;
-    Ok(made)
+    params.finish()?;
+    Ok(instance)
 }

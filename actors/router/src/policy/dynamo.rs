@@ -1,16 +1,16 @@
-//! NVIDIA Dynamo's published cost (documentation of its KV router, release 1.x), for comparison and for people who want it.
+//! The cost function of NVIDIA Dynamo's KV router, as documented for release 1.x.
 //!
-//! In blocks, lower is better, for prompts of `ISL` tokens in blocks of `B`:
+//! The cost is in blocks, for a prompt of `ISL` tokens and a block size of `B`:
 //!
 //! ```text
-//! prefill = k_prefill * max(0, (A + ISL) / B - (w_overlap * decay) * cached)
-//! cost    = prefill + D + w_req * N
+//! decay   = 1 / (1 + w_decay * ((A - A_min) / B) / ceil(ISL / B))
+//! prefill = w_prefill * max(0, (A + ISL) / B - w_overlap * decay * cached_blocks)
+//! cost    = prefill + D + w_request * N
 //! ```
 //!
-//! A: prompt tokens booked on the worker and not prefilled yet; D: distinct KV blocks it would hold for live requests, this
-//! one's included; N: its requests; decay = 1 / (1 + decay_k * ((A - A_min) / B) / R) with R the request's blocks.
-//! Booked for a chosen worker: `ISL - cached * B` tokens until its first token, its prompt's blocks until it ends.
-//! Bounds: a count for each block of each live request.
+//! `A` is the worker's pending prefill tokens, `N` its active requests, and `D` the distinct KV
+//! blocks of those requests and this one. A request counts toward `A` until its first token and
+//! toward `D` until it ends.
 
 use std::collections::HashMap;
 
@@ -19,21 +19,21 @@ use starling_ids::RequestId;
 
 use super::Params;
 use super::PolicyError;
-use super::Question;
+use super::ScoringContext;
 use super::Scorer;
-use crate::request::Ask;
+use crate::request::SchedulingRequest;
 use crate::workers::table::Slot;
 
-/// The constants, with Dynamo's defaults.
+/// Weights of the cost function, with Dynamo's defaults.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct DynamoWeights {
-    /// Credit for a cached block, blocks; at least 0.
+    /// Credit per cached block, in blocks; at least 0.
     pub overlap: f64,
-    /// How fast that credit decays with a worker's surplus of booked prompt tokens; 0 for not at all.
+    /// How fast the credit decays with a worker's excess prefill backlog; 0 disables decay.
     pub overlap_decay: f64,
     /// Weight of prefill against decode.
     pub prefill: f64,
-    /// Blocks for each active request.
+    /// Cost per active request, in blocks.
     pub request: f64,
 }
 
@@ -44,7 +44,7 @@ impl Default for DynamoWeights {
 }
 
 impl DynamoWeights {
-    pub(super) fn read(params: &mut Params) -> Result<Self, PolicyError> {
+    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
         let Self { overlap, overlap_decay, prefill, request } = Self::default();
         Ok(Self {
             overlap: params.number("overlap", 0.0..=1e6, overlap)?,
@@ -56,137 +56,136 @@ impl DynamoWeights {
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Row {
+struct WorkerLoad {
     prefill_tokens: u64,
     requests: u32,
-    /// Distinct blocks of its live requests.
+    /// Distinct blocks of the active requests.
     blocks: u32,
-    /// Those of them that the present prompt has too.
-    shared: u32,
+    /// Active blocks that the current prompt shares.
+    shared_blocks: u32,
 }
 
 #[derive(Debug)]
-struct Live {
+struct ActiveRequest {
     tokens: u64,
     blocks: Vec<BlockHash>,
 }
 
-/// See the module.
+/// `dynamo`: scores workers by their potential prefill and decode blocks.
 #[derive(Debug, Default)]
-pub struct Dynamo {
+pub struct DynamoScorer {
     weights: DynamoWeights,
-    rows: Vec<Row>,
-    live: HashMap<(RequestId, Slot), Live>,
-    /// Who holds a block for live requests, and for how many of them, by slot.
-    holders: HashMap<BlockHash, Vec<(Slot, u32)>>,
-    lowest: u64,
+    loads: Vec<WorkerLoad>,
+    active: HashMap<(RequestId, Slot), ActiveRequest>,
+    /// Per-worker reference counts of each active block, sorted by slot.
+    ref_counts: HashMap<BlockHash, Vec<(Slot, u32)>>,
+    min_prefill_tokens: u64,
 }
 
-impl Dynamo {
-    /// With these constants.
+impl DynamoScorer {
+    /// Creates a scorer with no active requests.
     #[must_use]
     pub fn new(weights: DynamoWeights) -> Self {
         Self { weights, ..Self::default() }
     }
 
-    fn row(&mut self, slot: Slot) -> &mut Row {
-        if slot >= self.rows.len() {
-            self.rows.resize(slot + 1, Row::default());
+    fn load_mut(&mut self, slot: Slot) -> &mut WorkerLoad {
+        if slot >= self.loads.len() {
+            self.loads.resize(slot + 1, WorkerLoad::default());
         }
-        &mut self.rows[slot]
+        &mut self.loads[slot]
     }
 
-    /// A request that held these blocks ended there.
-    fn let_go(&mut self, blocks: &[BlockHash], slot: Slot) {
+    fn release_blocks(&mut self, blocks: &[BlockHash], slot: Slot) {
         for hash in blocks {
-            let Some(holders) = self.holders.get_mut(hash) else { continue };
-            let Ok(at) = holders.binary_search_by_key(&slot, |(holder, _)| *holder) else { continue };
-            holders[at].1 -= 1;
-            if holders[at].1 == 0 {
-                holders.remove(at);
-                self.rows[slot].blocks -= 1;
+            let Some(ref_counts) = self.ref_counts.get_mut(hash) else { continue };
+            let Ok(index) = ref_counts.binary_search_by_key(&slot, |(owner, _)| *owner) else { continue };
+            ref_counts[index].1 -= 1;
+            if ref_counts[index].1 == 0 {
+                ref_counts.remove(index);
+                self.loads[slot].blocks -= 1;
             }
-            if holders.is_empty() {
-                self.holders.remove(hash);
+            if ref_counts.is_empty() {
+                self.ref_counts.remove(hash);
             }
         }
     }
 }
 
-impl Scorer for Dynamo {
+impl Scorer for DynamoScorer {
     fn name(&self) -> &'static str {
         "dynamo"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) {
-        let width = question.fleet.width();
-        if self.rows.len() < width {
-            self.rows.resize(width, Row::default());
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) {
+        let num_slots = ctx.workers.num_slots();
+        if self.loads.len() < num_slots {
+            self.loads.resize(num_slots, WorkerLoad::default());
         }
-        let rows = || self.rows.iter().enumerate().filter(|(slot, _)| question.fleet.life(*slot).is_some());
-        self.lowest = rows().map(|(_, row)| row.prefill_tokens).min().unwrap_or(0);
-        self.rows.iter_mut().for_each(|row| row.shared = 0);
-        for holders in question.ask.hashes.iter().filter_map(|hash| self.holders.get(hash)) {
-            for (slot, _) in holders {
-                self.rows[*slot].shared += 1;
+        let loads = || self.loads.iter().enumerate().filter(|(slot, _)| ctx.workers.identity(*slot).is_some());
+        self.min_prefill_tokens = loads().map(|(_, load)| load.prefill_tokens).min().unwrap_or(0);
+        self.loads.iter_mut().for_each(|load| load.shared_blocks = 0);
+        for ref_counts in ctx.request.hashes.iter().filter_map(|hash| self.ref_counts.get(hash)) {
+            for (slot, _) in ref_counts {
+                self.loads[*slot].shared_blocks += 1;
             }
         }
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        let ask = question.ask;
-        let block = f64::from(ask.block_tokens.max(1));
-        let row = self.rows.get(slot).copied().unwrap_or_default();
-        let request_blocks = f64::from(ask.prompt_tokens) / block;
-        let surplus = row.prefill_tokens.saturating_sub(self.lowest) as f64 / block;
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        let request = ctx.request;
+        let block_size = f64::from(request.block_size.max(1));
+        let load = self.loads.get(slot).copied().unwrap_or_default();
+        let request_blocks = f64::from(request.prompt_tokens) / block_size;
+        let surplus = load.prefill_tokens.saturating_sub(self.min_prefill_tokens) as f64 / block_size;
         let decay = 1.0 / (1.0 + self.weights.overlap_decay * surplus / request_blocks.ceil().max(1.0));
-        let cached = f64::from(question.hits[slot]);
-        let booked = (row.prefill_tokens as f64 + f64::from(ask.prompt_tokens)) / block;
-        let prefill = self.weights.prefill * (booked - self.weights.overlap * decay * cached).max(0.0);
-        let new = ask.hashes.len().saturating_sub(row.shared as usize);
-        // The last, partial block of a prompt is nobody else's.
-        let partial = usize::from(ask.prompt_tokens as usize > ask.hashes.len() * ask.block_tokens as usize);
-        let decode = (row.blocks as usize + row.requests as usize + new + partial) as f64;
-        prefill + decode + self.weights.request * f64::from(row.requests)
+        let cached = f64::from(ctx.hits[slot]);
+        let pending_blocks = (load.prefill_tokens as f64 + f64::from(request.prompt_tokens)) / block_size;
+        let prefill = self.weights.prefill * (pending_blocks - self.weights.overlap * decay * cached).max(0.0);
+        let new_blocks = request.hashes.len().saturating_sub(load.shared_blocks as usize);
+        // A trailing partial block is never shared.
+        let partial = usize::from(request.prompt_tokens as usize > request.hashes.len() * request.block_size as usize);
+        let decode = (load.blocks as usize + load.requests as usize + new_blocks + partial) as f64;
+        prefill + decode + self.weights.request * f64::from(load.requests)
     }
 
-    fn reserved(&mut self, ask: &Ask<'_>, slot: Slot, hit_blocks: u32) {
-        let cached = u64::from(hit_blocks) * u64::from(ask.block_tokens);
-        let tokens = u64::from(ask.prompt_tokens).saturating_sub(cached);
-        let row = self.row(slot);
-        row.prefill_tokens += tokens;
-        row.requests += 1;
-        for hash in ask.hashes {
-            let holders = self.holders.entry(*hash).or_default();
-            match holders.binary_search_by_key(&slot, |(holder, _)| *holder) {
-                Ok(at) => holders[at].1 += 1,
-                Err(at) => {
-                    holders.insert(at, (slot, 1));
-                    self.rows[slot].blocks += 1;
+    fn on_reserve(&mut self, request: &SchedulingRequest<'_>, slot: Slot, hit_blocks: u32) {
+        let cached = u64::from(hit_blocks) * u64::from(request.block_size);
+        let tokens = u64::from(request.prompt_tokens).saturating_sub(cached);
+        let load = self.load_mut(slot);
+        load.prefill_tokens += tokens;
+        load.requests += 1;
+        for hash in request.hashes {
+            let ref_counts = self.ref_counts.entry(*hash).or_default();
+            match ref_counts.binary_search_by_key(&slot, |(owner, _)| *owner) {
+                Ok(index) => ref_counts[index].1 += 1,
+                Err(index) => {
+                    ref_counts.insert(index, (slot, 1));
+                    self.loads[slot].blocks += 1;
                 }
             }
         }
-        self.live.insert((ask.request, slot), Live { tokens, blocks: ask.hashes.to_vec() });
+        self.active.insert((request.id, slot), ActiveRequest { tokens, blocks: request.hashes.to_vec() });
     }
 
-    fn prefilled(&mut self, request: RequestId, slot: Slot) {
-        let Some(live) = self.live.get_mut(&(request, slot)) else { return };
-        let tokens = std::mem::take(&mut live.tokens);
-        self.row(slot).prefill_tokens -= tokens;
+    fn on_first_token(&mut self, request_id: RequestId, slot: Slot) {
+        let Some(active) = self.active.get_mut(&(request_id, slot)) else { return };
+        let tokens = std::mem::take(&mut active.tokens);
+        self.load_mut(slot).prefill_tokens -= tokens;
     }
 
-    fn released(&mut self, request: RequestId, slot: Slot) {
-        let Some(live) = self.live.remove(&(request, slot)) else { return };
-        let row = self.row(slot);
-        row.prefill_tokens -= live.tokens;
-        row.requests -= 1;
-        self.let_go(&live.blocks, slot);
+    fn on_release(&mut self, request_id: RequestId, slot: Slot) {
+        let Some(active) = self.active.remove(&(request_id, slot)) else { return };
+        let load = self.load_mut(slot);
+        load.prefill_tokens -= active.tokens;
+        load.requests -= 1;
+        self.release_blocks(&active.blocks, slot);
     }
 
-    fn vacated(&mut self, slot: Slot) {
-        let gone = self.live.extract_if(|(_, at), _| *at == slot);
-        let blocks: Vec<BlockHash> = gone.flat_map(|(_, live)| live.blocks).collect();
-        self.let_go(&blocks, slot);
-        *self.row(slot) = Row::default();
+    fn on_worker_removed(&mut self, slot: Slot) {
+        let removed = self.active.extract_if(|(_, owner), _| *owner == slot);
+        let blocks: Vec<BlockHash> = removed.flat_map(|(_, active)| active.blocks).collect();
+        self.release_blocks(&blocks, slot);
+        *self.load_mut(slot) = WorkerLoad::default();
     }
 }

@@ -1,110 +1,110 @@
-//! Who may not have a request.
+//! Built-in worker filters.
 //!
-//! Every policy includes [`Excluded`], [`Pinned`], [`Selected`], [`Revised`], [`Adapted`], [`KvCapacityFilter`],
-//! and [`Tainted`]. The other filters are enabled in the
-//! configuration. What depends on labels alone is judged once for each set of labels, not for each worker.
+//! [`LabelFilter`] and [`TopologyFilter`] are enabled by configuration; every policy includes the
+//! others. Label predicates are evaluated once per distinct label set rather than per worker.
 
 use super::Filter;
 use super::Params;
 use super::PolicyError;
-use super::Question;
+use super::ScoringContext;
 use crate::workers::table::Slot;
-use starling_protocol::constraints::Selector;
+use starling_protocol::constraints::LabelSelector;
 
-/// Workers that refused or failed this request already.
+/// Excludes the migration source and workers that already rejected or failed the request.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Excluded;
+pub struct ExclusionFilter;
 
-impl Filter for Excluded {
+impl Filter for ExclusionFilter {
     fn name(&self) -> &'static str {
         "excluded"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        !question.ask.exclude.is_empty() || question.ask.leaves.is_some()
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        !ctx.request.exclude.is_empty() || ctx.request.migration_source.is_some()
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        let barred = |worker| question.ask.exclude.contains(worker) || question.ask.leaves == Some(worker);
-        question.fleet.life(slot).is_some_and(|(worker, _)| !barred(worker))
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        let is_excluded = |worker| ctx.request.exclude.contains(worker) || ctx.request.migration_source == Some(worker);
+        ctx.workers.identity(slot).is_some_and(|(worker, _)| !is_excluded(worker))
     }
 }
 
-/// All but the worker that the request names, when it names one.
+/// Accepts only the worker that the request is pinned to, if any.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Pinned {
+pub struct PinnedWorkerFilter {
     slot: Option<Slot>,
 }
 
-impl Filter for Pinned {
+impl Filter for PinnedWorkerFilter {
     fn name(&self) -> &'static str {
         "pinned"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        let Some(worker) = question.ask.wishes.and_then(|wishes| wishes.worker.as_ref()) else { return false };
-        self.slot = question.fleet.slot(worker);
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        let Some(worker) = ctx.request.constraints.and_then(|constraints| constraints.worker.as_ref()) else { return false };
+        self.slot = ctx.workers.slot(worker);
         true
     }
 
-    fn keeps(&self, _question: &Question<'_>, slot: Slot) -> bool {
+    fn accepts(&self, _ctx: &ScoringContext<'_>, slot: Slot) -> bool {
         self.slot == Some(slot)
     }
 }
 
-/// Workers whose labels do not fit the request's own selector, when it brings one.
+/// Excludes workers that do not match the request's label selector.
 #[derive(Debug, Clone, Default)]
-pub struct Selected {
-    fits: Vec<bool>,
+pub struct RequestSelectorFilter {
+    matches: Vec<bool>,
 }
 
-impl Filter for Selected {
+impl Filter for RequestSelectorFilter {
     fn name(&self) -> &'static str {
         "selected"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        let Some(text) = question.ask.wishes.map(|wishes| &wishes.select).filter(|text| !text.is_empty()) else {
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        let Some(text) = ctx.request.constraints.map(|constraints| &constraints.selector).filter(|text| !text.is_empty()) else {
             return false;
         };
-        // One that cannot be read fits nobody: the gateway refuses it, other programs may not.
-        let selector = Selector::parse(text);
-        self.fits.clear();
-        let fits = question.fleet.label_sets().map(|set| selector.as_ref().is_ok_and(|one| one.fits(set)));
-        self.fits.extend(fits);
+        // An invalid selector matches no worker. The gateway validates selectors, but other clients
+        // may not.
+        let selector = LabelSelector::parse(text);
+        self.matches.clear();
+        let matches = ctx.workers.label_sets().map(|set| selector.as_ref().is_ok_and(|selector| selector.matches(set)));
+        self.matches.extend(matches);
         true
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        self.fits.get(question.fleet.label_set(slot)).copied().unwrap_or(false)
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
     }
 }
 
 /// Excludes workers whose `revision` label differs from the requested one.
 #[derive(Debug, Clone, Default)]
-pub struct Revised {
-    fits: Vec<bool>,
+pub struct RevisionFilter {
+    matches: Vec<bool>,
 }
 
-impl Filter for Revised {
+impl Filter for RevisionFilter {
     fn name(&self) -> &'static str {
         "revision"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        let Some(wishes) = question.ask.wishes.filter(|wishes| wishes.revision.is_some()) else { return false };
-        self.fits.clear();
-        self.fits.extend(question.fleet.label_sets().map(|set| wishes.revised(set)));
-        self.fits.contains(&false)
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        let Some(constraints) = ctx.request.constraints.filter(|constraints| constraints.revision.is_some()) else { return false };
+        self.matches.clear();
+        self.matches.extend(ctx.workers.label_sets().map(|set| constraints.matches_revision(set)));
+        self.matches.contains(&false)
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        self.fits.get(question.fleet.label_set(slot)).copied().unwrap_or(false)
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
     }
 }
 
-/// Excludes workers whose KV pool is too small for the prompt. If every pool is, none is excluded, so that a worker
-/// rejects the request with its limit.
+/// Excludes workers whose KV pool is too small for the prompt. If every pool is, none is excluded,
+/// so that a worker rejects the request with its limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KvCapacityFilter {
     required_blocks: u32,
@@ -115,144 +115,146 @@ impl Filter for KvCapacityFilter {
         "kv-capacity"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        let Question { ask, fleet, .. } = question;
-        self.required_blocks = ask.prompt_tokens.saturating_add(1).div_ceil(ask.block_tokens.max(1));
-        fleet.min_kv_blocks.is_some_and(|smallest| smallest < self.required_blocks)
-            && fleet.places.iter().any(|limits| limits.blocks >= self.required_blocks)
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        let ScoringContext { request, workers, .. } = ctx;
+        self.required_blocks = request.prompt_tokens.saturating_add(1).div_ceil(request.block_size.max(1));
+        workers.min_kv_blocks.is_some_and(|smallest| smallest < self.required_blocks)
+            && workers.limits.iter().any(|limits| limits.kv_blocks >= self.required_blocks)
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
         // Zero means that the pool size is unknown.
-        let blocks = question.fleet.places[slot].blocks;
+        let blocks = ctx.workers.limits[slot].kv_blocks;
         blocks == 0 || blocks >= self.required_blocks
     }
 }
 
-/// Workers that lack the LoRA adapter that the request asks for.
+/// Excludes workers that lack the requested LoRA adapter.
 #[derive(Debug, Clone, Default)]
-pub struct Adapted {
-    fits: Vec<bool>,
+pub struct LoraFilter {
+    matches: Vec<bool>,
 }
 
-impl Filter for Adapted {
+impl Filter for LoraFilter {
     fn name(&self) -> &'static str {
         "lora"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        let Some(wishes) = question.ask.wishes.filter(|wishes| wishes.adapter.is_some()) else { return false };
-        self.fits.clear();
-        self.fits.extend(question.fleet.label_sets().map(|set| wishes.adapted(set)));
-        self.fits.contains(&false)
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        let Some(constraints) = ctx.request.constraints.filter(|constraints| constraints.adapter.is_some()) else { return false };
+        self.matches.clear();
+        self.matches.extend(ctx.workers.label_sets().map(|set| constraints.matches_adapter(set)));
+        self.matches.contains(&false)
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        self.fits.get(question.fleet.label_set(slot)).copied().unwrap_or(false)
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
     }
 }
 
-/// Workers with a taint that the request does not tolerate: labels that begin with `taint.`.
+/// Excludes workers with a `taint.*` label that the request does not tolerate.
 #[derive(Debug, Clone, Default)]
-pub struct Tainted {
-    borne: Vec<bool>,
+pub struct TaintFilter {
+    tolerated: Vec<bool>,
 }
 
-impl Filter for Tainted {
+impl Filter for TaintFilter {
     fn name(&self) -> &'static str {
         "tainted"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        if !question.fleet.tainted() {
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        if !ctx.workers.has_taints() {
             return false;
         }
-        let wishes = question.ask.wishes.cloned().unwrap_or_default();
-        self.borne.clear();
-        self.borne.extend(question.fleet.label_sets().map(|set| wishes.tolerates(set)));
-        self.borne.contains(&false)
+        let constraints = ctx.request.constraints.cloned().unwrap_or_default();
+        self.tolerated.clear();
+        self.tolerated.extend(ctx.workers.label_sets().map(|set| constraints.tolerates(set)));
+        self.tolerated.contains(&false)
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        self.borne.get(question.fleet.label_set(slot)).copied().unwrap_or(false)
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        self.tolerated.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
     }
 }
 
-/// `{ name = "labels", selector = "gpu=h200,!spot" }`: workers whose labels do not fit the policy's selector.
+/// `{ name = "labels", selector = "gpu=h200,!spot" }`: excludes workers that do not match the
+/// selector.
 #[derive(Debug, Clone)]
-pub struct Needed {
-    selector: Selector,
+pub struct LabelFilter {
+    selector: LabelSelector,
     prefer: bool,
-    fits: Vec<bool>,
+    matches: Vec<bool>,
 }
 
-impl Needed {
-    pub(super) fn make(params: &mut Params) -> Result<Self, PolicyError> {
-        let need =
-            params.text("selector")?.ok_or_else(|| params.error("selector", "is missing; write selector = \"gpu,!spot\""))?;
-        let selector = Selector::parse(&need).map_err(|reason| params.error("selector", reason))?;
-        Ok(Self { selector, prefer: params.truth("prefer")?, fits: Vec::new() })
+impl LabelFilter {
+    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
+        let text =
+            params.string("selector")?.ok_or_else(|| params.error("selector", "is missing; write selector = \"gpu,!spot\""))?;
+        let selector = LabelSelector::parse(&text).map_err(|reason| params.error("selector", reason))?;
+        Ok(Self { selector, prefer: params.boolean("prefer")?, matches: Vec::new() })
     }
 }
 
-impl Filter for Needed {
+impl Filter for LabelFilter {
     fn name(&self) -> &'static str {
         "labels"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        self.fits.clear();
-        self.fits.extend(question.fleet.label_sets().map(|set| self.selector.fits(set)));
-        self.fits.contains(&false)
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        self.matches.clear();
+        self.matches.extend(ctx.workers.label_sets().map(|set| self.selector.matches(set)));
+        self.matches.contains(&false)
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        self.fits.get(question.fleet.label_set(slot)).copied().unwrap_or(false)
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        self.matches.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
     }
 
-    fn yields(&self) -> bool {
+    fn is_soft(&self) -> bool {
         self.prefer
     }
 }
 
-/// `{ name = "topology", label = "zone", prefer = true }`: workers elsewhere than where the request came in, by a label that
-/// both nodes carry. A request from a node without the label may go anywhere.
+/// `{ name = "topology", label = "zone", prefer = true }`: excludes workers whose label differs
+/// from that of the request's origin node. Has no effect if the origin lacks the label.
 #[derive(Debug, Clone)]
-pub struct Topology {
+pub struct TopologyFilter {
     label: String,
     prefer: bool,
-    near: Vec<bool>,
+    is_local: Vec<bool>,
 }
 
-impl Topology {
-    pub(super) fn make(params: &mut Params) -> Result<Self, PolicyError> {
-        let label = params.text("label")?.unwrap_or_else(|| "zone".to_owned());
-        Ok(Self { label, prefer: params.truth("prefer")?, near: Vec::new() })
+impl TopologyFilter {
+    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
+        let label = params.string("label")?.unwrap_or_else(|| "zone".to_owned());
+        Ok(Self { label, prefer: params.boolean("prefer")?, is_local: Vec::new() })
     }
 }
 
-impl Filter for Topology {
+impl Filter for TopologyFilter {
     fn name(&self) -> &'static str {
         "topology"
     }
 
-    fn prepare(&mut self, question: &Question<'_>) -> bool {
-        near(question, &self.label, &mut self.near)
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
+        match_origin(ctx, &self.label, &mut self.is_local)
     }
 
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        self.near.get(question.fleet.label_set(slot)).copied().unwrap_or(false)
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool {
+        self.is_local.get(ctx.workers.label_set_id(slot)).copied().unwrap_or(false)
     }
 
-    fn yields(&self) -> bool {
+    fn is_soft(&self) -> bool {
         self.prefer
     }
 }
 
-/// For each set of labels, whether it is where the request came in. False when that is not known or everywhere.
-pub(super) fn near(question: &Question<'_>, label: &str, near: &mut Vec<bool>) -> bool {
-    let Some(here) = question.ask.origin.and_then(|labels| labels.get(label)) else { return false };
-    near.clear();
-    near.extend(question.fleet.label_sets().map(|set| set.get(label) == Some(here)));
-    near.contains(&false)
+/// Marks the label sets that share the origin's value of `label`. Returns `false` if the origin has
+/// none or all sets match.
+pub(super) fn match_origin(ctx: &ScoringContext<'_>, label: &str, is_local: &mut Vec<bool>) -> bool {
+    let Some(origin) = ctx.request.origin.and_then(|labels| labels.get(label)) else { return false };
+    is_local.clear();
+    is_local.extend(ctx.workers.label_sets().map(|set| set.get(label) == Some(origin)));
+    is_local.contains(&false)
 }

@@ -1,237 +1,255 @@
-//! What a request would cost on a worker, in milliseconds: the default of Starling.
+//! The default scorer: predicted TTFT plus the delay imposed on other requests.
 //!
-//! The time until its first token there, plus what those lose by it that run there or come later. Every term is time, so that a
-//! hit, a queue, a slow machine and a full cache weigh against each other by what they do to somebody's clock. What many
-//! workers hold of the prompt is not held against those that lack it: see [`super::popular_prefix`].
+//! Every term is in milliseconds, which makes cache hits, queues, hardware speed and KV pressure
+//! directly comparable:
+//!
+//! ```text
+//! cost         = ttft + interference + recompute - shared_discount
+//! ttft         = queue + prefill + onboard + slot_wait + kv_wait
+//!
+//! queue        = Q * r + ceil(Q / T) * s
+//! prefill      = P * r + ceil(P / T) * s
+//! slot_wait    = max(0, in_flight + 1 - max_num_seqs) / max_num_seqs * O * s
+//! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * O * s
+//! interference = w_interference * decoding_seqs * P * r / min(O, 64)
+//! recompute    = w_recompute * clamp(2 * best_hit_fraction - 1, 0, 1) * P * r
+//!
+//! P  tokens to prefill           r  prefill time (ms/token)
+//! Q  queued prefill tokens       s  step time at the current batch size (ms)
+//! O  expected output tokens      T  token budget per step
+//! ```
+//!
+//! See [`super::popular_prefix`] for `shared_discount` and [`crate::workers::offloaded_hits`] for
+//! `onboard`.
 
 use super::Params;
 use super::PolicyError;
-use super::Question;
+use super::ScoringContext;
 use super::Scorer;
-use super::popular_prefix::Shared;
-use crate::workers::cost_columns::Columns;
-use crate::workers::cost_columns::Worker;
-use crate::workers::cost_columns::larger;
-use crate::request::Ask;
-use crate::workers::table::Fleet;
+use super::popular_prefix::PopularPrefixDiscount;
+use crate::workers::cost_columns::CostColumns;
+use crate::workers::cost_columns::WorkerCosts;
+use crate::workers::cost_columns::fast_max;
+use crate::request::SchedulingRequest;
+use crate::workers::table::WorkerTable;
 use crate::workers::table::Slot;
 
-/// Weight of what others lose: their tokens come later by this prefill, each of them.
-const HARM: f64 = 0.25;
-/// Weight of what later requests lose when a conversation moves: what is computed here although its worker holds it is taken from
-/// them. Without it conversations leave for queues shorter than the prefill this costs, which makes the queues longer.
-const LATER: f64 = 2.0;
+/// Weight of the delay that a prefill adds to running decodes.
+const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.25;
+/// Weight of the delay that recomputing a conversation's cached prefix adds to future requests.
+/// Without it, conversations move to slightly shorter queues and the extra prefill lengthens every
+/// queue.
+const DEFAULT_RECOMPUTE_WEIGHT: f64 = 2.0;
 
-/// See the module.
+/// `latency`: scores workers by predicted TTFT plus the delay to other requests, in milliseconds.
 #[derive(Debug, Clone)]
-pub struct Cost {
-    harm: f64,
-    later: f64,
-    /// The same for the present request: nothing for one that does not go on from what somebody holds.
-    moving: f64,
-    shared: Shared,
+pub struct LatencyScorer {
+    interference_weight: f64,
+    recompute_weight: f64,
+    /// `recompute_weight` times the current request's [`continuation_score`].
+    effective_recompute_weight: f64,
+    popular_prefix: PopularPrefixDiscount,
 }
 
-impl Default for Cost {
+impl Default for LatencyScorer {
     fn default() -> Self {
-        Self::new(HARM, LATER)
+        Self::new(DEFAULT_INTERFERENCE_WEIGHT, DEFAULT_RECOMPUTE_WEIGHT)
     }
 }
 
-/// The terms of a cost, milliseconds each.
+/// A cost breakdown in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Terms {
-    /// Until the prompt tokens queued before it are computed, in steps that also decode.
+pub struct CostTerms {
+    /// Time to prefill the tokens queued ahead of the request.
     pub queue: f64,
-    /// Computing the prompt tokens that the cache lacks, but for those that are loaded.
+    /// Time to prefill the tokens that are neither cached nor onboarded.
     pub prefill: f64,
-    /// Loading blocks from the worker's own slower tiers, where that is sooner than computing them.
-    pub load: f64,
-    /// Waiting for a place in a full batch.
-    pub place: f64,
-    /// Waiting for KV blocks.
-    pub blocks: f64,
-    /// What running answers lose.
-    pub harm: f64,
-    /// What requests lose that come later.
-    pub later: f64,
-    /// Of [`Self::prefill`] and [`Self::later`], what later requests bear; taken off. It is no time of this request's.
-    pub shared: f64,
+    /// Time to onboard blocks from the worker's offload tiers.
+    pub onboard: f64,
+    /// Wait for a sequence slot in a full batch.
+    pub slot_wait: f64,
+    /// Wait for free KV blocks.
+    pub kv_wait: f64,
+    /// Weighted delay to running decodes.
+    pub interference: f64,
+    /// Weighted delay to future requests.
+    pub recompute: f64,
+    /// The part of `prefill` and `recompute` amortized over future requests for a popular prefix.
+    /// Lowers the cost but not the TTFT.
+    pub shared_discount: f64,
 }
 
-impl Terms {
-    /// Until the first token.
+impl CostTerms {
+    /// Returns the predicted time to first token.
     #[must_use]
-    pub fn first_token(&self) -> f64 {
-        self.computed() + self.load
+    pub fn ttft_ms(&self) -> f64 {
+        self.base_ttft_ms() + self.onboard
     }
 
-    /// The same of one that loads nothing.
+    /// TTFT without onboarding.
     #[inline(always)]
-    fn computed(&self) -> f64 {
-        self.queue + self.prefill + self.place + self.blocks
+    fn base_ttft_ms(&self) -> f64 {
+        self.queue + self.prefill + self.slot_wait + self.kv_wait
     }
 
-    /// Their sum.
+    /// Returns the total cost in milliseconds.
     #[must_use]
     pub fn total(&self) -> f64 {
-        self.first_token() + self.harm + self.later - self.shared
+        self.ttft_ms() + self.interference + self.recompute - self.shared_discount
     }
 
-    /// The same of one that loads nothing and shares nothing.
+    /// Total cost without onboarding and the discount.
     #[inline(always)]
-    fn plain(&self) -> f64 {
-        self.computed() + self.harm + self.later
+    fn base_total(&self) -> f64 {
+        self.base_ttft_ms() + self.interference + self.recompute
     }
 }
 
-/// Time to the first token of a prompt on a worker by its own account alone, milliseconds.
-pub(crate) fn by_its_account(fleet: &Fleet, slot: Slot, missed: u32, answer: f64) -> f64 {
-    let heard = &fleet.heard[slot];
-    let in_flight = heard.running + heard.waiting;
-    let mut alone = Columns::default();
-    alone.widen();
-    alone.refresh(0, fleet.rates[slot], fleet.places[slot], in_flight, heard.prefill_tokens, u64::from(heard.blocks_pinned));
-    let request = Request { answer: answer.max(1.0), harm: 0.0, later: 0.0, blocks: 0.0 };
-    request.judge(alone.worker(0), f64::from(missed), 0.0).first_token()
+/// Predicts TTFT in milliseconds from the worker's last load report, ignoring reservations.
+pub(crate) fn ttft_from_report(workers: &WorkerTable, slot: Slot, prefill_tokens: u32, output_tokens: f64) -> f64 {
+    let report = &workers.reports[slot];
+    let in_flight = report.running + report.waiting;
+    let mut columns = CostColumns::default();
+    columns.push_slot();
+    columns.refresh(0, workers.rates[slot], workers.limits[slot], in_flight, report.prefill_tokens, u64::from(report.blocks_pinned));
+    let factors = RequestFactors { output_tokens: output_tokens.max(1.0), interference_weight: 0.0, recompute_weight: 0.0, blocks: 0.0 };
+    factors.cost_terms(columns.worker(0), f64::from(prefill_tokens), 0.0).ttft_ms()
 }
 
-/// What of a request is the same on every worker.
+/// The cost inputs that do not depend on the worker.
 #[derive(Debug, Clone, Copy)]
-struct Request {
-    /// Tokens of an answer.
-    answer: f64,
-    /// Weight of what running answers lose, for each millisecond of prefill.
-    harm: f64,
-    /// Weight of what later requests lose, likewise.
-    later: f64,
-    /// KV blocks for prompt and answer.
+struct RequestFactors {
+    output_tokens: f64,
+    interference_weight: f64,
+    recompute_weight: f64,
+    /// KV blocks for the prompt and the expected output.
     blocks: f64,
 }
 
-impl Request {
-    fn of(ask: &Ask<'_>, cost: &Cost) -> Self {
-        let answer = ask.answer_expected.max(1.0);
-        let tokens = f64::from(ask.prompt_tokens) + ask.answer_expected;
-        let blocks = (tokens / f64::from(ask.block_tokens.max(1))).ceil();
-        Self { answer, harm: cost.harm / answer.min(64.0), later: cost.moving, blocks }
+impl RequestFactors {
+    fn new(request: &SchedulingRequest<'_>, scorer: &LatencyScorer) -> Self {
+        let output_tokens = request.expected_output_tokens.max(1.0);
+        let tokens = f64::from(request.prompt_tokens) + request.expected_output_tokens;
+        let blocks = (tokens / f64::from(request.block_size.max(1))).ceil();
+        Self { output_tokens, interference_weight: scorer.interference_weight / output_tokens.min(64.0), recompute_weight: scorer.effective_recompute_weight, blocks }
     }
 
-    /// On a worker that lacks `missed` tokens of the prompt and holds `hits` blocks of it. No branch and no call, so that a
-    /// column of workers is judged several at a time; inlined by force, or the columns are gone through one by one.
+    /// `hits` is in blocks. This must stay branch-free, call-free and inlined for the loop over
+    /// workers to vectorize.
     #[inline(always)]
-    fn judge(self, worker: Worker, missed: f64, hits: f64) -> Terms {
-        let lacking = larger(self.blocks - hits, 0.0) - worker.free;
-        let own = missed * worker.prefill;
-        Terms {
-            queue: worker.queue,
-            prefill: own + round_up(missed / worker.step_tokens) * worker.step,
-            load: 0.0,
-            place: worker.place * self.answer,
-            blocks: larger(lacking, 0.0) * worker.block * self.answer,
-            harm: worker.harm * missed * self.harm,
-            later: own * self.later,
-            shared: 0.0,
+    fn cost_terms(self, worker: WorkerCosts, prefill_tokens: f64, hits: f64) -> CostTerms {
+        let block_shortfall = fast_max(self.blocks - hits, 0.0) - worker.free_blocks;
+        let compute_ms = prefill_tokens * worker.prefill_ms_per_token;
+        CostTerms {
+            queue: worker.queue_ms,
+            prefill: compute_ms + fast_ceil(prefill_tokens / worker.step_tokens) * worker.step_ms,
+            onboard: 0.0,
+            slot_wait: worker.slot_wait_ms * self.output_tokens,
+            kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms * self.output_tokens,
+            interference: worker.interference_ms * prefill_tokens * self.interference_weight,
+            recompute: compute_ms * self.recompute_weight,
+            shared_discount: 0.0,
         }
     }
 }
 
-/// The next whole number, of one from 0 to 2^51; [`f64::ceil`] is a call on the oldest x86-64 processors.
+/// Rounds up a number in `0..=2^51`. [`f64::ceil`] is a library call on baseline x86-64.
 #[inline(always)]
-fn round_up(number: f64) -> f64 {
-    // Beyond 2^52 there are no halves, so the sum is rounded to a whole number.
-    const WHOLE: f64 = (1u64 << 52) as f64;
-    let nearest = (number + WHOLE) - WHOLE;
+fn fast_ceil(number: f64) -> f64 {
+    // An `f64` of at least 2^52 has no fractional bits, so the addition rounds to an integer.
+    const TWO_POW_52: f64 = (1u64 << 52) as f64;
+    let nearest = (number + TWO_POW_52) - TWO_POW_52;
     nearest + if nearest < number { 1.0 } else { 0.0 }
 }
 
-/// How surely a prompt goes on from what one worker holds of it, 0 to 1: a conversation is held nearly whole, what prompts have in
-/// common is a part of each. A copy of the latter serves all who come to its worker, so it takes nothing from anybody.
-fn going_on(ask: &Ask<'_>, deepest: u32) -> f64 {
-    let held = f64::from(deepest) * f64::from(ask.block_tokens) / f64::from(ask.prompt_tokens.max(1));
-    (2.0 * held - 1.0).clamp(0.0, 1.0)
+/// Estimates from 0 to 1 whether the prompt continues a conversation. A conversation is almost
+/// fully cached on some worker, whereas a shared system prompt covers only part of the prompt and
+/// is worth replicating.
+fn continuation_score(request: &SchedulingRequest<'_>, max_hit_blocks: u32) -> f64 {
+    let hit_fraction = f64::from(max_hit_blocks) * f64::from(request.block_size) / f64::from(request.prompt_tokens.max(1));
+    (2.0 * hit_fraction - 1.0).clamp(0.0, 1.0)
 }
 
-impl Cost {
-    /// With these weights of what running answers and later requests lose, 0 to 10 each.
+impl LatencyScorer {
+    /// Creates a scorer with the given weights, each from 0 to 10.
     #[must_use]
-    pub fn new(harm: f64, later: f64) -> Self {
-        Self { harm, later, moving: 0.0, shared: Shared::default() }
+    pub fn new(interference_weight: f64, recompute_weight: f64) -> Self {
+        Self { interference_weight, recompute_weight, effective_recompute_weight: 0.0, popular_prefix: PopularPrefixDiscount::default() }
     }
 
-    pub(super) fn make(params: &mut Params) -> Result<Self, PolicyError> {
-        let harm = params.number("interference", 0.0..=10.0, HARM)?;
-        Ok(Self::new(harm, params.number("recompute", 0.0..=10.0, LATER)?))
+    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
+        let interference_weight = params.number("interference", 0.0..=10.0, DEFAULT_INTERFERENCE_WEIGHT)?;
+        Ok(Self::new(interference_weight, params.number("recompute", 0.0..=10.0, DEFAULT_RECOMPUTE_WEIGHT)?))
     }
 
-    /// Term by term.
+    /// Returns the cost breakdown for one worker.
     #[must_use]
-    pub fn judge(&self, question: &Question<'_>, slot: Slot) -> Terms {
-        let request = Request::of(question.ask, self);
-        let (load, hits) = (question.load(slot), question.hits[slot]);
-        let missed = question.computed_tokens(slot);
-        let worker = question.fleet.columns.worker(slot);
-        let shared = self.shared.spared(hits + load.blocks) * f64::from(question.ask.block_tokens);
-        // Loaded blocks need room like computed ones.
-        let terms = request.judge(worker, f64::from(missed), f64::from(hits));
-        Terms { load: load.ms, shared: shared * worker.prefill, ..terms }
+    pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: Slot) -> CostTerms {
+        let factors = RequestFactors::new(ctx.request, self);
+        let (onboard, hits) = (ctx.onboard_plan(slot), ctx.hits[slot]);
+        let prefill_tokens = ctx.prefill_tokens(slot);
+        let worker = ctx.workers.columns.worker(slot);
+        let discounted_tokens = self.popular_prefix.discount_blocks(hits + onboard.blocks) * f64::from(ctx.request.block_size);
+        // Onboarded blocks need KV capacity, so only device hits are subtracted.
+        let terms = factors.cost_terms(worker, f64::from(prefill_tokens), f64::from(hits));
+        CostTerms { onboard: onboard.duration_ms, shared_discount: discounted_tokens * worker.prefill_ms_per_token, ..terms }
     }
 }
 
-impl Scorer for Cost {
+impl Scorer for LatencyScorer {
     fn name(&self) -> &'static str {
         "latency"
     }
 
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
-        self.judge(question, slot).total()
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
+        self.cost_terms(ctx, slot).total()
     }
 
-    fn prepare(&mut self, question: &Question<'_>) {
-        let mut deepest = question.hits.iter().copied().max().unwrap_or_default();
-        for slot in 0..question.below.len() {
-            deepest = deepest.max(question.hits[slot] + question.load(slot).blocks);
+    fn prepare(&mut self, ctx: &ScoringContext<'_>) {
+        let mut max_hit_blocks = ctx.hits.iter().copied().max().unwrap_or_default();
+        for slot in 0..ctx.offloaded.len() {
+            max_hit_blocks = max_hit_blocks.max(ctx.hits[slot] + ctx.onboard_plan(slot).blocks);
         }
-        self.moving = self.later * going_on(question.ask, deepest);
-        self.shared.learn(question.hits, self.moving);
+        self.effective_recompute_weight = self.recompute_weight * continuation_score(ctx.request, max_hit_blocks);
+        self.popular_prefix.update(ctx.hits, self.effective_recompute_weight);
     }
 
-    fn add(&self, question: &Question<'_>, weight: f64, costs: &mut [f64]) {
-        let request = Request::of(question.ask, self);
-        let (prompt, block) = (f64::from(question.ask.uncomputed_tokens()), f64::from(question.ask.block_tokens));
-        let width = costs.len().min(question.fleet.width()).min(question.hits.len());
-        let (costs, hits) = (&mut costs[..width], &question.hits[..width]);
-        let lacks = |hits: f64| larger(prompt - hits * block, 1.0);
-        let lower = question.below.iter().take(width).enumerate().filter(|(_, below)| below.any());
-        let lower: Vec<(Slot, f64)> = lower.map(|(slot, _)| (slot, costs[slot])).collect();
-        question.fleet.columns.each(costs, hits, |worker, hits| {
-            // The last token is always computed, for what follows it.
+    fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
+        let factors = RequestFactors::new(ctx.request, self);
+        let (prompt_tokens, block_size) = (f64::from(ctx.request.max_prefill_tokens()), f64::from(ctx.request.block_size));
+        let num_slots = costs.len().min(ctx.workers.num_slots()).min(ctx.hits.len());
+        let (costs, hits) = (&mut costs[..num_slots], &ctx.hits[..num_slots]);
+        let uncached_tokens = |hits: f64| fast_max(prompt_tokens - hits * block_size, 1.0);
+        let onboarding = ctx.offloaded.iter().take(num_slots).enumerate().filter(|(_, offloaded)| offloaded.has_blocks());
+        let onboarding: Vec<(Slot, f64)> = onboarding.map(|(slot, _)| (slot, costs[slot])).collect();
+        ctx.workers.columns.accumulate(costs, hits, |worker, hits| {
+            // The last token is always computed to produce logits.
             let hits = f64::from(hits);
-            weight * request.judge(worker, lacks(hits), hits).plain()
+            weight * factors.cost_terms(worker, uncached_tokens(hits), hits).base_total()
         });
-        if !self.shared.is_empty() {
-            let prefill = question.fleet.columns.prefill(width);
+        if !self.popular_prefix.is_empty() {
+            let prefill = ctx.workers.columns.prefill_ms_per_token(num_slots);
             for ((cost, hits), prefill) in costs.iter_mut().zip(hits).zip(prefill) {
-                *cost -= weight * self.shared.spared(*hits) * block * prefill;
+                *cost -= weight * self.popular_prefix.discount_blocks(*hits) * block_size * prefill;
             }
         }
-        // The few that would load something, one by one.
-        for (slot, before) in lower {
-            costs[slot] = before + weight * self.cost(question, slot);
+        // Rescore the few workers with offloaded hits on the scalar path.
+        for (slot, base_cost) in onboarding {
+            costs[slot] = base_cost + weight * self.cost(ctx, slot);
         }
     }
 
-    fn terms(&self, question: &Question<'_>, slot: Slot, told: &mut dyn FnMut(&'static str, f64)) {
-        let Terms { queue, prefill, load, place, blocks, harm, later, shared } = self.judge(question, slot);
-        let first = [("queue", queue), ("prefill", prefill), ("batch-slot", place), ("blocks", blocks)];
-        for (name, ms) in first.into_iter().chain([("interference", harm), ("recompute", later)]) {
-            told(name, ms);
+    fn terms(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
+        let CostTerms { queue, prefill, onboard, slot_wait, kv_wait, interference, recompute, shared_discount } = self.cost_terms(ctx, slot);
+        let ttft_terms = [("queue", queue), ("prefill", prefill), ("batch-slot", slot_wait), ("blocks", kv_wait)];
+        for (name, ms) in ttft_terms.into_iter().chain([("interference", interference), ("recompute", recompute)]) {
+            emit(name, ms);
         }
-        if load > 0.0 {
-            told("load", load);
+        if onboard > 0.0 {
+            emit("load", onboard);
         }
-        if shared > 0.0 {
-            told("shared", -shared);
+        if shared_discount > 0.0 {
+            emit("shared", -shared_discount);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! How a worker is chosen: filters leave some out, scorers add up what each would cost, a picker takes one.
+//! Routing policies: [`Filter`]s exclude workers, [`Scorer`]s assign costs, and a [`Picker`]
+//! selects one worker.
 //!
-//! Called by [`crate::core::model_router`] for each request. To write a policy of your own, implement one of the three traits (a scorer
-//! is one function: [`plain`] has the shortest) and compose it with those that are here. Pure: randomness is a
-//! number in the question. Never: I/O, a clock, a lock.
+//! To write a custom policy, implement one of these traits and combine it with the built-in
+//! components; [`LoadScorer`] is a minimal example. Policies do no I/O and take all randomness from
+//! [`ScoringContext::seed`].
 
 mod affinity;
 mod config;
@@ -16,8 +17,8 @@ mod popular_prefix;
 
 use std::fmt::Debug;
 
-pub use config::Custom;
-pub use config::Part;
+pub use config::CustomComponents;
+pub use config::ComponentConfig;
 pub use config::PolicyConfig;
 pub use config::PolicyName;
 pub use params::Params;
@@ -27,174 +28,178 @@ pub use params::Value;
 use starling_ids::BlockHash;
 use starling_ids::RequestId;
 
-pub use affinity::PrefixHash;
-pub use affinity::Session;
-pub use latency_cost::Cost;
-pub(super) use latency_cost::by_its_account;
-pub use dynamo::Dynamo;
+pub use affinity::PrefixHashScorer;
+pub use affinity::SessionScorer;
+pub use latency_cost::LatencyScorer;
+pub(super) use latency_cost::ttft_from_report;
+pub use dynamo::DynamoScorer;
 pub use dynamo::DynamoWeights;
-pub use filters::Adapted;
-pub use filters::Excluded;
+pub use filters::LoraFilter;
+pub use filters::ExclusionFilter;
 pub use filters::KvCapacityFilter;
-pub use filters::Needed;
-pub use filters::Pinned;
-pub use filters::Revised;
-pub use filters::Selected;
-pub use filters::Tainted;
-pub use filters::Topology;
-use pickers::FEW;
-pub use pickers::Fairest;
-pub use pickers::Lowest;
+pub use filters::LabelFilter;
+pub use filters::PinnedWorkerFilter;
+pub use filters::RevisionFilter;
+pub use filters::RequestSelectorFilter;
+pub use filters::TaintFilter;
+pub use filters::TopologyFilter;
+use pickers::SCAN_CHUNK_SIZE;
+pub use pickers::BalancedPicker;
+pub use pickers::LowestCostPicker;
 pub use pickers::Softmin;
-pub use pickers::TwoDraws;
-pub use baselines::AnyOf;
-pub use baselines::Far;
-pub use baselines::Fill;
-pub use baselines::KvUse;
-pub use baselines::LeastLoaded;
-pub use baselines::Missing;
-pub use baselines::Turns;
+pub use pickers::PowerOfTwoChoices;
+pub use baselines::Random;
+pub use baselines::TopologyScorer;
+pub use baselines::BatchUtilizationScorer;
+pub use baselines::KvUtilizationScorer;
+pub use baselines::LoadScorer;
+pub use baselines::PrefixMissScorer;
+pub use baselines::RoundRobin;
 
-use crate::workers::offloaded_hits::Below;
-use crate::workers::offloaded_hits::Load;
-use crate::request::Ask;
-use crate::workers::table::Fleet;
+use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::offloaded_hits::OnboardPlan;
+use crate::request::SchedulingRequest;
+use crate::workers::table::WorkerTable;
 use crate::workers::table::Slot;
 
-/// All that one choice is made from.
+/// The inputs of one worker selection.
 #[derive(Debug, Clone, Copy)]
-pub struct Question<'a> {
-    /// The request.
-    pub ask: &'a Ask<'a>,
-    /// The workers.
-    pub fleet: &'a Fleet,
-    /// For each slot, leading blocks of the prompt in that worker's cache.
+pub struct ScoringContext<'a> {
+    /// The request being routed.
+    pub request: &'a SchedulingRequest<'a>,
+    /// Load, limits and labels of the model's workers.
+    pub workers: &'a WorkerTable,
+    /// The cached prefix length in blocks, per slot.
     pub hits: &'a [u32],
-    /// For each slot, what follows those blocks on the worker's slower tiers; empty when nobody has any.
-    pub below: &'a [Below],
-    /// A number that differs from decision to decision and from shard to shard.
-    pub draw: u64,
+    /// Offload-tier hits beyond that prefix, per slot; empty if there are none.
+    pub offloaded: &'a [OffloadedHits],
+    /// A random seed that varies per decision and shard.
+    pub seed: u64,
 }
 
-impl Question<'_> {
-    /// Prompt tokens that a worker would have to compute.
+impl ScoringContext<'_> {
+    /// Returns the prompt tokens missing from a worker's device cache; at least 1.
     #[must_use]
-    pub fn missed_tokens(&self, slot: Slot) -> u32 {
-        let hit = self.hits[slot].saturating_mul(self.ask.block_tokens);
-        // The last token is always computed, for what follows it.
-        self.ask.uncomputed_tokens().saturating_sub(hit).max(1)
+    pub fn uncached_tokens(&self, slot: Slot) -> u32 {
+        let hit_tokens = self.hits[slot].saturating_mul(self.request.block_size);
+        // The last token is always computed to produce logits.
+        self.request.max_prefill_tokens().saturating_sub(hit_tokens).max(1)
     }
 
-    /// Those of them that it would not load instead.
+    /// Returns the uncached tokens that remain to be computed after onboarding; at least 1.
     #[must_use]
-    pub fn computed_tokens(&self, slot: Slot) -> u32 {
-        let loaded = self.load(slot).blocks.saturating_mul(self.ask.block_tokens);
-        self.missed_tokens(slot).saturating_sub(loaded).max(1)
+    pub fn prefill_tokens(&self, slot: Slot) -> u32 {
+        let onboarded_tokens = self.onboard_plan(slot).blocks.saturating_mul(self.request.block_size);
+        self.uncached_tokens(slot).saturating_sub(onboarded_tokens).max(1)
     }
 
-    /// What a worker would bring to its device from its slower tiers, because that is sooner than computing it.
+    /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
     #[must_use]
-    pub fn load(&self, slot: Slot) -> Load {
-        let below = self.below.get(slot).copied().unwrap_or_default();
-        let Some(rates) = self.fleet.heard[slot].tiers.filter(|_| below.any()) else { return Load::default() };
-        let (hits, block) = (self.hits[slot], self.ask.block_tokens.max(1));
-        // The last token is computed in any case.
-        let most = (self.ask.uncomputed_tokens().saturating_sub(1) / block).saturating_sub(hits);
-        below.after(hits).load(rates, f64::from(block) * self.fleet.columns.worker(slot).prefill, most)
+    pub fn onboard_plan(&self, slot: Slot) -> OnboardPlan {
+        let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
+        let Some(rates) = self.workers.reports[slot].tiers.filter(|_| offloaded.has_blocks()) else { return OnboardPlan::default() };
+        let (hits, block_size) = (self.hits[slot], self.request.block_size.max(1));
+        // The last token is always computed.
+        let max_blocks = (self.request.max_prefill_tokens().saturating_sub(1) / block_size).saturating_sub(hits);
+        offloaded.with_device_hits(hits).plan_onboard(rates, f64::from(block_size) * self.workers.columns.worker(slot).prefill_ms_per_token, max_blocks)
     }
 }
 
-/// Leaves workers out.
+/// Excludes workers from selection.
 pub trait Filter: Debug + Send {
-    /// One word for receipts.
+    /// Returns the name shown in decision records.
     fn name(&self) -> &'static str;
-    /// Called before the workers are gone through; false when the filter keeps them all.
-    fn prepare(&mut self, _question: &Question<'_>) -> bool {
+    /// Prepares for a request. Returning `false` skips the filter, accepting all workers.
+    fn prepare(&mut self, _ctx: &ScoringContext<'_>) -> bool {
         true
     }
-    /// Whether a worker may have this request.
-    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool;
-    /// What remains when this filter would leave nobody: nobody (false), or everybody it was given: a preference.
-    fn yields(&self) -> bool {
+    /// Returns whether the worker may serve the request.
+    fn accepts(&self, ctx: &ScoringContext<'_>, slot: Slot) -> bool;
+    /// Returns whether the filter is only a preference, ignored if it would exclude every
+    /// candidate.
+    fn is_soft(&self) -> bool {
         false
     }
 }
 
-/// Says what a request would cost on a worker. Lower is better; scorers of one policy should share a unit.
+/// Computes the cost of a request on a worker. Lower is better; scorers of one policy should share
+/// a unit.
 pub trait Scorer: Debug + Send {
-    /// One word for receipts.
+    /// Returns the name shown in decision records.
     fn name(&self) -> &'static str;
-    /// What it would cost.
-    fn cost(&self, question: &Question<'_>, slot: Slot) -> f64;
-    /// Adds `weight` times the cost of every slot to `costs`; by default slot by slot.
-    fn add(&self, question: &Question<'_>, weight: f64, costs: &mut [f64]) {
+    /// Returns the unweighted cost on one worker.
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: Slot) -> f64;
+    /// Adds `weight * cost` to each slot of `costs`. Override this to vectorize scoring.
+    fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
         for (slot, cost) in costs.iter_mut().enumerate() {
-            *cost += weight * self.cost(question, slot);
+            *cost += weight * self.cost(ctx, slot);
         }
     }
-    /// The cost by its parts, for receipts; by default the whole under its name.
-    fn terms(&self, question: &Question<'_>, slot: Slot, told: &mut dyn FnMut(&'static str, f64)) {
-        told(self.name(), self.cost(question, slot));
+    /// Emits the cost breakdown for decision records; by default a single term.
+    fn terms(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
+        emit(self.name(), self.cost(ctx, slot));
     }
-    /// Called before the costs of one request are asked for.
-    fn prepare(&mut self, _question: &Question<'_>) {}
-    /// A request was given to a worker.
-    fn reserved(&mut self, _ask: &Ask<'_>, _slot: Slot, _hit_blocks: u32) {}
-    /// Its first token came back: its prompt is computed.
-    fn prefilled(&mut self, _request: RequestId, _slot: Slot) {}
-    /// It ended there.
-    fn released(&mut self, _request: RequestId, _slot: Slot) {}
-    /// A worker left, or began a new life.
-    fn vacated(&mut self, _slot: Slot) {}
+    /// Called once per request before scoring.
+    fn prepare(&mut self, _ctx: &ScoringContext<'_>) {}
+    /// Called when a request is assigned to a worker.
+    fn on_reserve(&mut self, _request: &SchedulingRequest<'_>, _slot: Slot, _hit_blocks: u32) {}
+    /// Called when a request produces its first token.
+    fn on_first_token(&mut self, _request_id: RequestId, _slot: Slot) {}
+    /// Called when a request's reservation is released.
+    fn on_release(&mut self, _request_id: RequestId, _slot: Slot) {}
+    /// Called when a worker leaves or restarts.
+    fn on_worker_removed(&mut self, _slot: Slot) {}
 }
 
-/// Takes one of those that are left.
+/// Selects one of the scored candidates.
 pub trait Picker: Debug + Send {
-    /// The slot, and how many were as good. `costs[i]` belongs to `slots[i]`; there is at least one.
-    fn pick(&mut self, question: &Question<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize);
+    /// Returns the selected slot and the number of tied candidates. `slots` and `costs` are
+    /// parallel and not empty.
+    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize);
 }
 
-/// Filters, scorers with weights, a picker.
+/// A pipeline of filters, weighted scorers and a picker.
 #[derive(Debug)]
 pub struct Policy {
-    /// What it is called in receipts and metrics.
+    /// The name shown in decision records and metrics.
     pub name: &'static str,
-    /// All must keep a worker.
+    /// Filters that a worker must all pass.
     pub filters: Vec<Box<dyn Filter>>,
-    /// Costs are added up, each times its weight.
+    /// Weights and scorers. A worker's cost is the weighted sum.
     pub scorers: Vec<(f64, Box<dyn Scorer>)>,
-    /// Decides.
+    /// Selects a worker from the costs.
     pub picker: Box<dyn Picker>,
 }
 
-/// A choice.
+/// The result of running a policy.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Choice {
-    /// The worker.
+pub struct Selection {
+    /// The selected worker's slot.
     pub slot: Slot,
-    /// Its cost.
+    /// The weighted cost, in the scorers' unit.
     pub cost: f64,
-    /// How many were as good.
-    pub near_equals: usize,
+    /// The number of candidates that the picker considered equal, including this one.
+    pub num_ties: usize,
 }
 
-/// Room for one choice, kept between choices so that none allocates.
+/// Buffers reused across selections to avoid allocation.
 #[derive(Debug, Default)]
-pub struct Scratch {
+pub struct ScoringBuffers {
     costs: Vec<f64>,
     slots: Vec<Slot>,
-    left: Vec<f64>,
+    candidate_costs: Vec<f64>,
 }
 
-impl Scratch {
-    /// Puts the cheapest of the last choice into `best` with their costs, cheapest first.
+impl ScoringBuffers {
+    /// Fills `best` with the `count` cheapest candidates of the last selection, in ascending cost
+    /// order.
     pub fn cheapest(&self, count: usize, best: &mut Vec<(Slot, f64)>) {
         best.clear();
         if count == 0 {
             return;
         }
-        for (slots, costs) in self.slots.chunks(FEW).zip(self.left.chunks(FEW)) {
-            // Hardly any is better than those found so far: most are passed over together.
+        for (slots, costs) in self.slots.chunks(SCAN_CHUNK_SIZE).zip(self.candidate_costs.chunks(SCAN_CHUNK_SIZE)) {
+            // Most chunks hold no better candidate and are skipped with one vectorized check.
             let worst = best.get(count - 1).map_or(f64::INFINITY, |(_, worst)| *worst);
             if best.len() == count && costs.iter().filter(|cost| **cost < worst || cost.is_nan()).count() == 0 {
                 continue;
@@ -203,8 +208,8 @@ impl Scratch {
                 if best.len() == count && best.last().is_some_and(|(_, worst)| cost >= worst) {
                     continue;
                 }
-                let at = best.partition_point(|(_, better)| better <= cost);
-                best.insert(at, (*slot, *cost));
+                let index = best.partition_point(|(_, better)| better <= cost);
+                best.insert(index, (*slot, *cost));
                 best.truncate(count);
             }
         }
@@ -212,7 +217,7 @@ impl Scratch {
 }
 
 impl Policy {
-    /// Of these parts.
+    /// Assembles a policy from its components.
     #[must_use]
     pub fn new(
         name: &'static str,
@@ -223,75 +228,75 @@ impl Policy {
         Self { name, filters, scorers, picker }
     }
 
-    /// Takes the slots out that a filter which does not yield leaves out.
-    pub fn allow(&mut self, question: &Question<'_>, slots: &mut Vec<Slot>) {
-        for filter in self.filters.iter_mut().filter(|filter| !filter.yields()) {
-            if filter.prepare(question) {
-                slots.retain(|slot| filter.keeps(question, *slot));
+    /// Removes the slots that a hard filter rejects.
+    pub fn apply_hard_filters(&mut self, ctx: &ScoringContext<'_>, slots: &mut Vec<Slot>) {
+        for filter in self.filters.iter_mut().filter(|filter| !filter.is_soft()) {
+            if filter.prepare(ctx) {
+                slots.retain(|slot| filter.accepts(ctx, *slot));
             }
         }
     }
 
-    /// Chooses among slots that [`Self::allow`] left, by the filters that yield, the scorers and the picker. `None` when there
-    /// is none.
-    pub fn choose(&mut self, question: &Question<'_>, allowed: &[Slot], scratch: &mut Scratch) -> Option<Choice> {
-        let Scratch { costs, slots, left } = scratch;
+    /// Runs the soft filters, scorers and picker on the result of [`Self::apply_hard_filters`].
+    /// Returns `None` if `allowed` is empty.
+    pub fn select(&mut self, ctx: &ScoringContext<'_>, allowed: &[Slot], scratch: &mut ScoringBuffers) -> Option<Selection> {
+        let ScoringBuffers { costs, slots, candidate_costs } = scratch;
         slots.clear();
         slots.extend_from_slice(allowed);
-        for filter in self.filters.iter_mut().filter(|filter| filter.yields()) {
-            if filter.prepare(question) && slots.iter().any(|slot| filter.keeps(question, *slot)) {
-                slots.retain(|slot| filter.keeps(question, *slot));
+        for filter in self.filters.iter_mut().filter(|filter| filter.is_soft()) {
+            if filter.prepare(ctx) && slots.iter().any(|slot| filter.accepts(ctx, *slot)) {
+                slots.retain(|slot| filter.accepts(ctx, *slot));
             }
         }
         if slots.is_empty() {
             return None;
         }
         costs.clear();
-        costs.resize(question.fleet.width(), 0.0);
+        costs.resize(ctx.workers.num_slots(), 0.0);
         for (weight, scorer) in &mut self.scorers {
-            scorer.prepare(question);
-            scorer.add(question, *weight, costs);
+            scorer.prepare(ctx);
+            scorer.add_costs(ctx, *weight, costs);
         }
-        left.clear();
-        if slots.len() == costs.len() && slots.iter().enumerate().filter(|(at, slot)| at != *slot).count() == 0 {
-            // All of them, in their order.
-            left.extend_from_slice(costs);
+        candidate_costs.clear();
+        if slots.len() == costs.len() && slots.iter().enumerate().filter(|(index, slot)| index != *slot).count() == 0 {
+            // Fast path: every slot is a candidate, in order.
+            candidate_costs.extend_from_slice(costs);
         } else {
-            left.extend(slots.iter().map(|slot| costs[*slot]));
+            candidate_costs.extend(slots.iter().map(|slot| costs[*slot]));
         }
-        let (slot, near_equals) = self.picker.pick(question, slots, left);
-        Some(Choice { slot, cost: costs[slot], near_equals })
+        let (slot, num_ties) = self.picker.pick(ctx, slots, candidate_costs);
+        Some(Selection { slot, cost: costs[slot], num_ties })
     }
 
-    /// The cost of one slot by its terms, weighted.
-    pub fn explain(&self, question: &Question<'_>, slot: Slot, told: &mut dyn FnMut(&'static str, f64)) {
+    /// Emits the weighted cost terms of one worker.
+    pub fn explain(&self, ctx: &ScoringContext<'_>, slot: Slot, emit: &mut dyn FnMut(&'static str, f64)) {
         for (weight, scorer) in &self.scorers {
-            scorer.terms(question, slot, &mut |name, cost| told(name, weight * cost));
+            scorer.terms(ctx, slot, &mut |name, cost| emit(name, weight * cost));
         }
     }
 
-    pub(super) fn reserved(&mut self, ask: &Ask<'_>, slot: Slot, hit_blocks: u32) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.reserved(ask, slot, hit_blocks));
+    pub(super) fn on_reserve(&mut self, request: &SchedulingRequest<'_>, slot: Slot, hit_blocks: u32) {
+        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_reserve(request, slot, hit_blocks));
     }
 
-    pub(super) fn prefilled(&mut self, request: RequestId, slot: Slot) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.prefilled(request, slot));
+    pub(super) fn on_first_token(&mut self, request_id: RequestId, slot: Slot) {
+        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_first_token(request_id, slot));
     }
 
-    pub(super) fn released(&mut self, request: RequestId, slot: Slot) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.released(request, slot));
+    pub(super) fn on_release(&mut self, request_id: RequestId, slot: Slot) {
+        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_release(request_id, slot));
     }
 
-    pub(super) fn vacated(&mut self, slot: Slot) {
-        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.vacated(slot));
+    pub(super) fn on_worker_removed(&mut self, slot: Slot) {
+        self.scorers.iter_mut().for_each(|(_, scorer)| scorer.on_worker_removed(slot));
     }
 }
 
 
-/// The chain's first block as a number; prompts that begin alike have the same.
-pub(super) fn first_block(hashes: &[BlockHash], blocks: usize) -> Option<u64> {
-    let at = blocks.min(hashes.len()).checked_sub(1)?;
-    hashes.get(at).map(|hash| (hash.0 >> 64) as u64 ^ hash.0 as u64)
+/// Returns a hash of the prompt's first `blocks` blocks, or of all if there are fewer.
+pub(super) fn prefix_key(hashes: &[BlockHash], blocks: usize) -> Option<u64> {
+    let index = blocks.min(hashes.len()).checked_sub(1)?;
+    hashes.get(index).map(|hash| (hash.0 >> 64) as u64 ^ hash.0 as u64)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! What a configuration says about one part of a policy, read so that every error names its key and what would be right.
+//! Typed access to the settings of a policy component.
 //!
-//! Called by [`super::config`] and by constructors of parts. Pure. A key that nobody asked for is an error: a slip in a
-//! name must not leave a default in force.
+//! Errors name the key and its valid values. Unknown keys are rejected so that a typo cannot
+//! silently leave a default in effect.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -17,12 +17,12 @@ use thiserror::Error;
 pub enum Value {
     /// `true` or `false`.
     Bool(bool),
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// A number.
+    /// A floating-point number.
     Float(f64),
-    /// A text.
-    Text(String),
+    /// A string.
+    String(String),
     /// A list.
     List(Vec<Value>),
     /// A table.
@@ -35,172 +35,173 @@ pub type Table = BTreeMap<String, Value>;
 impl Value {
     fn kind(&self) -> &'static str {
         match self {
-            Self::Bool(_) => "a truth value",
+            Self::Bool(_) => "a boolean",
             Self::Int(_) | Self::Float(_) => "a number",
-            Self::Text(_) => "a text",
+            Self::String(_) => "a string",
             Self::List(_) => "a list",
             Self::Table(_) => "a table",
         }
     }
 }
 
-/// Why a policy cannot be composed: which key, and what would be right.
+/// An invalid policy configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{key}: {reason}")]
 pub struct PolicyError {
-    /// As it is written from the top: `policy.scorers[1].weight`.
+    /// The full key path, such as `policy.scorers[1].weight`.
     pub key: String,
-    /// What is wrong, what would be right.
+    /// The problem and the expected value.
     pub reason: String,
 }
 
 impl PolicyError {
-    /// An error about a key.
+    /// Creates an error for `key`.
     #[must_use]
     pub fn new(key: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { key: key.into(), reason: reason.into() }
     }
 
-    /// A name that does not exist, with those that it may have meant and those that there are.
+    /// Creates an error for an unknown name, with suggestions and the list of valid names.
     #[must_use]
     pub fn unknown<'a>(
         key: impl Into<String>,
-        what: &str,
+        kind: &str,
         name: &str,
         known: impl Iterator<Item = &'a str> + Clone,
     ) -> Self {
         let similar = suggest::similar(name, known.clone());
-        let meant = if similar.is_empty() { String::new() } else { format!("did you mean {}? ", similar.join(" or ")) };
+        let suggestion = if similar.is_empty() { String::new() } else { format!("did you mean {}? ", similar.join(" or ")) };
         let known = known.collect::<Vec<_>>().join(", ");
-        let shown: String = name.chars().take(80).collect();
-        Self::new(key, format!("there is no {what} {shown:?}; {meant}there are: {known}"))
+        let truncated: String = name.chars().take(80).collect();
+        Self::new(key, format!("unknown {kind} {truncated:?}; {suggestion}expected one of: {known}"))
     }
 }
 
-/// The settings of one part. Whoever makes the part asks for each by its key; what is left then is unknown.
+/// The settings of one component. Getters consume keys, and [`Self::finish`] rejects any that
+/// remain.
 #[derive(Debug, Clone)]
 pub struct Params {
-    at: String,
-    left: Table,
-    asked: Vec<&'static str>,
+    path: String,
+    remaining: Table,
+    known_keys: Vec<&'static str>,
 }
 
 impl Params {
-    /// The settings that stand at `at`, for example `policy.picker`.
+    /// Wraps the table found at `path`, such as `policy.picker`.
     #[must_use]
-    pub fn new(at: impl Into<String>, table: Table) -> Self {
-        Self { at: at.into(), left: table, asked: Vec::new() }
+    pub fn new(path: impl Into<String>, table: Table) -> Self {
+        Self { path: path.into(), remaining: table, known_keys: Vec::new() }
     }
 
-    /// Where they stand.
+    /// Returns the table's key path.
     #[must_use]
-    pub fn at(&self) -> &str {
-        &self.at
+    pub fn path(&self) -> &str {
+        &self.path
     }
 
-    /// A number within a range, or `default` when nothing is said.
+    /// Takes a number, or `default` if the key is absent.
     ///
     /// # Errors
-    /// When it is something else.
+    /// Fails if the value is not a number in `range`.
     pub fn number(&mut self, key: &'static str, range: RangeInclusive<f64>, default: f64) -> Result<f64, PolicyError> {
         let number = match self.take(key) {
             None => return Ok(default),
             Some(Value::Float(number)) => number,
             Some(Value::Int(number)) => number as f64,
-            Some(other) => return Err(self.wrong(key, &other, &rule(&range))),
+            Some(other) => return Err(self.invalid_value(key, &other, &describe_range(&range))),
         };
         if range.contains(&number) {
             return Ok(number);
         }
-        Err(self.wrong(key, &Value::Float(number), &rule(&range)))
+        Err(self.invalid_value(key, &Value::Float(number), &describe_range(&range)))
     }
 
-    /// A whole number within a range, or `default` when nothing is said.
+    /// Takes an integer, or `default` if the key is absent.
     ///
     /// # Errors
-    /// When it is something else.
-    pub fn count(&mut self, key: &'static str, range: RangeInclusive<u32>, default: u32) -> Result<u32, PolicyError> {
-        let rule = format!("a whole number from {} to {}", range.start(), range.end());
+    /// Fails if the value is not an integer in `range`.
+    pub fn integer(&mut self, key: &'static str, range: RangeInclusive<u32>, default: u32) -> Result<u32, PolicyError> {
+        let expected = format!("an integer from {} to {}", range.start(), range.end());
         match self.take(key) {
             None => Ok(default),
             Some(Value::Int(number)) => u32::try_from(number)
                 .ok()
                 .filter(|number| range.contains(number))
-                .ok_or_else(|| self.wrong(key, &Value::Int(number), &rule)),
-            Some(other) => Err(self.wrong(key, &other, &rule)),
+                .ok_or_else(|| self.invalid_value(key, &Value::Int(number), &expected)),
+            Some(other) => Err(self.invalid_value(key, &other, &expected)),
         }
     }
 
-    /// `true` or `false`; false when nothing is said.
+    /// Takes a boolean, or `false` if the key is absent.
     ///
     /// # Errors
-    /// When it is something else.
-    pub fn truth(&mut self, key: &'static str) -> Result<bool, PolicyError> {
+    /// Fails if the value is not a boolean.
+    pub fn boolean(&mut self, key: &'static str) -> Result<bool, PolicyError> {
         match self.take(key) {
             None => Ok(false),
-            Some(Value::Bool(truth)) => Ok(truth),
-            Some(other) => Err(self.wrong(key, &other, "true or false")),
+            Some(Value::Bool(flag)) => Ok(flag),
+            Some(other) => Err(self.invalid_value(key, &other, "true or false")),
         }
     }
 
-    /// A text, if it is given.
+    /// Takes an optional string.
     ///
     /// # Errors
-    /// When it is something else.
-    pub fn text(&mut self, key: &'static str) -> Result<Option<String>, PolicyError> {
+    /// Fails if the value is not a string.
+    pub fn string(&mut self, key: &'static str) -> Result<Option<String>, PolicyError> {
         match self.take(key) {
             None => Ok(None),
-            Some(Value::Text(text)) => Ok(Some(text)),
-            Some(other) => Err(self.wrong(key, &other, "a text")),
+            Some(Value::String(text)) => Ok(Some(text)),
+            Some(other) => Err(self.invalid_value(key, &other, "a string")),
         }
     }
 
-    /// A value as it stands, if it is given.
+    /// Takes an optional value of any type.
     pub fn take(&mut self, key: &'static str) -> Option<Value> {
-        self.asked.push(key);
-        self.left.remove(key)
+        self.known_keys.push(key);
+        self.remaining.remove(key)
     }
 
-    /// An error about one of these keys.
+    /// Creates an error for a key of this table.
     #[must_use]
     pub fn error(&self, key: &str, reason: impl Into<String>) -> PolicyError {
-        PolicyError::new(format!("{}.{key}", self.at), reason)
+        PolicyError::new(format!("{}.{key}", self.path), reason)
     }
 
-    /// Ends the reading.
+    /// Checks that all keys were consumed.
     ///
     /// # Errors
-    /// When a key was not asked for.
-    pub fn done(self) -> Result<(), PolicyError> {
-        let Some(key) = self.left.keys().next() else { return Ok(()) };
-        let at = format!("{}.{key}", self.at);
-        if self.asked.is_empty() {
-            return Err(PolicyError::new(at, "there are no settings here"));
+    /// Fails on the first unknown key.
+    pub fn finish(self) -> Result<(), PolicyError> {
+        let Some(key) = self.remaining.keys().next() else { return Ok(()) };
+        let path = format!("{}.{key}", self.path);
+        if self.known_keys.is_empty() {
+            return Err(PolicyError::new(path, "this component has no settings"));
         }
-        Err(PolicyError::unknown(at, "setting", key, self.asked.iter().copied()))
+        Err(PolicyError::unknown(path, "setting", key, self.known_keys.iter().copied()))
     }
 
-    fn wrong(&self, key: &str, value: &Value, rule: &str) -> PolicyError {
-        let said = match value {
-            Value::Bool(truth) => truth.to_string(),
+    fn invalid_value(&self, key: &str, value: &Value, expected: &str) -> PolicyError {
+        let actual = match value {
+            Value::Bool(flag) => flag.to_string(),
             Value::Int(number) => number.to_string(),
             Value::Float(number) => number.to_string(),
-            Value::Text(text) => format!("{:?}", text.chars().take(80).collect::<String>()),
+            Value::String(text) => format!("{:?}", text.chars().take(80).collect::<String>()),
             Value::List(_) | Value::Table(_) => value.kind().to_owned(),
         };
-        self.error(key, format!("is {said}; it must be {rule}"))
+        self.error(key, format!("must be {expected}, got {actual}"))
     }
 }
 
-/// A list of a table, empty when absent.
+/// Takes a list, which is empty if the key is absent.
 pub(super) fn list(params: &mut Params, key: &'static str) -> Result<Vec<Value>, PolicyError> {
     match params.take(key) {
         None => Ok(Vec::new()),
         Some(Value::List(list)) => Ok(list),
-        Some(other) => Err(params.error(key, format!("is {}; it must be a list", other.kind()))),
+        Some(other) => Err(params.error(key, format!("must be a list, got {}", other.kind()))),
     }
 }
 
-fn rule(range: &RangeInclusive<f64>) -> String {
+fn describe_range(range: &RangeInclusive<f64>) -> String {
     format!("a number from {} to {}", range.start(), range.end())
 }

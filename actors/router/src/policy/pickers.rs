@@ -1,138 +1,140 @@
-//! From costs to one worker.
+//! Pickers that select a worker by cost.
 
 use super::Params;
 use super::Picker;
 use super::PolicyError;
-use super::Question;
+use super::ScoringContext;
 use crate::hash::mix;
 use crate::workers::table::Slot;
 
-/// Costs that are looked at together.
-pub(super) const FEW: usize = 16;
+/// Elements per vectorized comparison.
+pub(super) const SCAN_CHUNK_SIZE: usize = 16;
 
-/// The lowest cost; a draw among equals.
+/// `lowest`: picks the cheapest worker, breaking ties randomly.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Lowest;
+pub struct LowestCostPicker;
 
-impl Picker for Lowest {
-    fn pick(&mut self, question: &Question<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
-        let best = lowest(costs).map_or(f64::MAX, |at| costs[at]);
-        pick_among(slots, costs, best, |at| mix(question.draw, at as u64))
+impl Picker for LowestCostPicker {
+    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+        let best = argmin(costs).map_or(f64::MAX, |index| costs[index]);
+        pick_within_limit(slots, costs, best, |slot| mix(ctx.seed, slot as u64))
     }
 }
 
-/// The lowest cost within a tolerance, and among those the one that was given the least work of late: paced traffic without hits
-/// goes round instead of always to the first worker, and one that has long conversations gets fewer new ones.
+/// `balanced`: among the workers within a tolerance of the lowest cost, picks the one with the
+/// least recently assigned work. This spreads light traffic and offsets long conversations.
 ///
-/// Costs within `share` of the request's own prefill at the cheapest, or within `ms`, are equal: rates are learned, and
-/// two equal machines learn slightly different ones. Load is counted exactly and gets no tolerance, or a loaded cluster
-/// would take every hit for a tie.
+/// The tolerance is `max(tolerance_ms, tolerance * prefill_ms)` and absorbs noise in the learned
+/// rates. It does not scale with queueing time, or a loaded cluster would treat every cache hit as
+/// a tie.
 #[derive(Debug, Clone, Copy)]
-pub struct Fairest {
-    /// 0 to 1, of the prefill at the cheapest.
-    pub share: f64,
-    /// Milliseconds.
-    pub ms: f64,
+pub struct BalancedPicker {
+    /// A fraction of the request's prefill time on the cheapest worker, from 0 to 1.
+    pub tolerance: f64,
+    /// The minimum tolerance in milliseconds.
+    pub tolerance_ms: f64,
 }
 
-impl Default for Fairest {
+impl Default for BalancedPicker {
     fn default() -> Self {
-        Self { share: 0.05, ms: 0.5 }
+        Self { tolerance: 0.05, tolerance_ms: 0.5 }
     }
 }
 
-impl Picker for Fairest {
-    fn pick(&mut self, question: &Question<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
-        let Some(cheapest) = lowest(costs) else { return (slots.first().copied().unwrap_or_default(), slots.len()) };
+impl Picker for BalancedPicker {
+    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+        let Some(cheapest) = argmin(costs) else { return (slots.first().copied().unwrap_or_default(), slots.len()) };
         let slot = slots[cheapest];
-        let prefill = f64::from(question.missed_tokens(slot)) * question.fleet.rates[slot].prefill_ms_per_token;
-        let limit = costs[cheapest] + self.ms.max(prefill * self.share);
-        pick_among(slots, costs, limit, |slot| question.fleet.given(slot))
+        let prefill = f64::from(ctx.uncached_tokens(slot)) * ctx.workers.rates[slot].prefill_ms_per_token;
+        let limit = costs[cheapest] + self.tolerance_ms.max(prefill * self.tolerance);
+        pick_within_limit(slots, costs, limit, |slot| ctx.workers.recent_load_rank(slot))
     }
 }
 
-/// Two drawn at random, the cheaper of them: what many deciders that know little of each other should do.
+/// `p2c`: picks the cheaper of two random workers, which avoids herding among independent routers.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct TwoDraws;
+pub struct PowerOfTwoChoices;
 
-impl Picker for TwoDraws {
-    fn pick(&mut self, question: &Question<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+impl Picker for PowerOfTwoChoices {
+    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
         let count = slots.len().max(1) as u64;
-        let one = (mix(question.draw, 1) % count) as usize;
-        let step = 1 + mix(question.draw, 2) % (count - 1).max(1);
-        let two = ((one as u64 + step) % count) as usize;
-        let chosen = if costs[two] < costs[one] { two } else { one };
+        let first = (mix(ctx.seed, 1) % count) as usize;
+        let step = 1 + mix(ctx.seed, 2) % (count - 1).max(1);
+        let second = ((first as u64 + step) % count) as usize;
+        let chosen = if costs[second] < costs[first] { second } else { first };
         (slots.get(chosen).copied().unwrap_or_default(), slots.len().min(2))
     }
 }
 
-/// The index of the lowest cost, the first of several. A cost that is no number is not looked at; `None` when none is one.
-pub(super) fn lowest(costs: &[f64]) -> Option<usize> {
-    // First the value, several at a time, then its place.
-    let least = |a: f64, b: &f64| if *b < a { *b } else { a };
+/// Returns the index of the first minimum, ignoring NaNs.
+pub(super) fn argmin(costs: &[f64]) -> Option<usize> {
+    // Find the value first and its index second, so that both passes vectorize.
+    let min = |a: f64, b: &f64| if *b < a { *b } else { a };
     let mut lanes = [f64::INFINITY; 8];
-    let (eights, rest) = costs.as_chunks::<8>();
-    for eight in eights {
-        for (lane, cost) in lanes.iter_mut().zip(eight) {
-            *lane = least(*lane, cost);
+    let (chunks, rest) = costs.as_chunks::<8>();
+    for chunk in chunks {
+        for (lane, cost) in lanes.iter_mut().zip(chunk) {
+            *lane = min(*lane, cost);
         }
     }
-    let low = lanes.iter().chain(rest).fold(f64::INFINITY, least);
-    let there = |costs: &[f64]| costs.iter().filter(|cost| **cost <= low).count() > 0;
-    let at = costs.chunks(FEW).position(there)? * FEW;
-    costs[at..].iter().position(|cost| *cost <= low).map(|more| at + more)
+    let low = lanes.iter().chain(rest).fold(f64::INFINITY, min);
+    let contains_min = |costs: &[f64]| costs.iter().filter(|cost| **cost <= low).count() > 0;
+    let index = costs.chunks(SCAN_CHUNK_SIZE).position(contains_min)? * SCAN_CHUNK_SIZE;
+    costs[index..].iter().position(|cost| *cost <= low).map(|offset| index + offset)
 }
 
-/// The one of lowest rank among those whose cost is within the limit, and how many those are.
-pub(super) fn pick_among<R: Ord>(slots: &[Slot], costs: &[f64], limit: f64, rank: impl Fn(Slot) -> R) -> (Slot, usize) {
+/// Returns the lowest-ranked slot among those costing at most `limit`, and the number of such
+/// slots.
+pub(super) fn pick_within_limit<R: Ord>(slots: &[Slot], costs: &[f64], limit: f64, rank: impl Fn(Slot) -> R) -> (Slot, usize) {
     let mut best: Option<(R, Slot)> = None;
     let mut count = 0;
-    for (slots, costs) in slots.chunks(FEW).zip(costs.chunks(FEW)) {
-        // Hardly any are near: most are passed over together.
+    for (slots, costs) in slots.chunks(SCAN_CHUNK_SIZE).zip(costs.chunks(SCAN_CHUNK_SIZE)) {
+        // Most chunks hold no match and are skipped with one vectorized check.
         if costs.iter().filter(|cost| **cost <= limit).count() == 0 {
             continue;
         }
         for (slot, _) in slots.iter().zip(costs).filter(|(_, cost)| **cost <= limit) {
-            let one = (rank(*slot), *slot);
+            let candidate = (rank(*slot), *slot);
             count += 1;
-            if best.as_ref().is_none_or(|best| one < *best) {
-                best = Some(one);
+            if best.as_ref().is_none_or(|best| candidate < *best) {
+                best = Some(candidate);
             }
         }
     }
     best.map_or_else(|| (slots.first().copied().unwrap_or_default(), slots.len()), |(_, slot)| (slot, count))
 }
 
-/// `{ name = "softmin", temperature = 0.1 }`: drawn, cheaper ones more often: each with a probability that falls by a factor of
-/// e with every `temperature` of the way from the lowest cost to the highest. At 0 it is [`Lowest`].
+/// `softmin`: samples a worker with probability proportional to
+/// `exp(-(cost - min) / ((max - min) * temperature))`. Temperature 0 is equivalent to
+/// [`LowestCostPicker`].
 #[derive(Debug, Clone, Copy)]
 pub struct Softmin {
     temperature: f64,
 }
 
 impl Softmin {
-    pub(super) fn make(params: &mut Params) -> Result<Self, PolicyError> {
+    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
         Ok(Self { temperature: params.number("temperature", 0.0..=100.0, 0.1)? })
     }
 }
 
 impl Picker for Softmin {
-    fn pick(&mut self, question: &Question<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
+    fn pick(&mut self, ctx: &ScoringContext<'_>, slots: &[Slot], costs: &[f64]) -> (Slot, usize) {
         let bounds = |(low, high): (f64, f64), cost: &f64| (low.min(*cost), high.max(*cost));
         let (low, high) = costs.iter().fold((f64::INFINITY, f64::NEG_INFINITY), bounds);
         let scale = (high - low) * self.temperature;
         if scale.is_nan() || scale <= 0.0 {
-            return Lowest.pick(question, slots, costs);
+            return LowestCostPicker.pick(ctx, slots, costs);
         }
         let weight = |cost: &f64| ((low - cost) / scale).exp();
         let total: f64 = costs.iter().map(weight).sum();
-        let mut left = (mix(question.draw, 3) >> 11) as f64 / (1u64 << 53) as f64 * total;
-        let drawn = costs.iter().position(|cost| {
-            left -= weight(cost);
-            left < 0.0
+        let mut remaining = (mix(ctx.seed, 3) >> 11) as f64 / (1u64 << 53) as f64 * total;
+        let sampled = costs.iter().position(|cost| {
+            remaining -= weight(cost);
+            remaining < 0.0
         });
-        // Sums of floats may end a hair short: then it is the last one.
-        let slot = drawn.or(slots.len().checked_sub(1)).and_then(|at| slots.get(at));
+        // Fall back to the last slot if rounding leaves a remainder.
+        let slot = sampled.or(slots.len().checked_sub(1)).and_then(|index| slots.get(index));
         (slot.copied().unwrap_or_default(), slots.len())
     }
 }

@@ -1,118 +1,115 @@
-//! Which leading blocks of a prompt many workers hold: what all ask for, as system prompts.
+//! Discounts the cost of replicating popular prefixes, such as system prompts.
 //!
-//! Where a few hold such a prefix, everything that begins with it is drawn to them, and they stay the few. But one more
-//! copy is computed once and serves all who come to that worker later, so the request that computes it should bear a
-//! share only: a block that n workers hold counts as [`HOLDERS`]/n of itself. What one or two hold, a conversation,
-//! counts in full. Nor does a further copy of what many hold take anything from later requests. Called by the cost. Pure. Bounds: [`LEVELS`] depths; tables as long as the deepest hit, at most
-//! [`DEEPEST`] blocks.
+//! Without a discount, the first workers to cache such a prefix would attract all its traffic. A
+//! new replica also serves future requests, so a block cached on `n > 2` workers is charged only
+//! `2 / n` of its prefill time and no recompute penalty. Blocks on one or two workers, typically
+//! conversations, are charged in full.
 
-use super::pickers::FEW;
+use super::pickers::SCAN_CHUNK_SIZE;
 
-/// Holders up to which a block counts in full.
-const HOLDERS: f64 = 2.0;
-/// Depths told apart; what is deeper than the last and not one of them counts as that deep.
-const LEVELS: usize = 16;
-/// Blocks after which deeper hits are not told apart.
-const DEEPEST: u32 = 1 << 20;
+const MAX_FULL_COST_REPLICAS: f64 = 2.0;
+/// Distinct hit depths tracked per prompt. Other depths round down to a tracked one.
+const MAX_LEVELS: usize = 16;
+/// Hit depths are clamped to this many blocks.
+const MAX_DEPTH: u32 = 1 << 20;
 
-/// The depths at which holders of a prompt end.
+/// A lookup table from hit depth to discount, rebuilt for each prompt.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shared {
-    /// Workers that hold just so much, by depth in blocks; all zero between prompts.
+pub(super) struct PopularPrefixDiscount {
+    /// Workers per hit depth in blocks; all zero between prompts.
     counts: Vec<u32>,
-    /// Depths that somebody holds, bit by bit; none between prompts.
-    held: Vec<u64>,
-    /// Of these, the ones told apart.
-    told: Vec<u64>,
-    /// Depth and the workers that hold so much or more, descending.
+    /// Bitset of the depths with a nonzero count.
+    seen_depths: Vec<u64>,
+    /// Bitset of the first [`MAX_LEVELS`] distinct depths.
+    level_depths: Vec<u64>,
+    /// Tracked depths in descending order, each with the number of workers that cache at least that
+    /// much.
     levels: Vec<(u32, u32)>,
-    /// What is spared at each depth before `deepest`; what lies behind that is of an earlier prompt.
-    table: Vec<f64>,
-    /// The last level's depth; 0 when nothing is spared.
-    deepest: usize,
+    /// The discount in blocks per hit depth. Entries from `max_depth` on are stale.
+    discounts: Vec<f64>,
+    /// The deepest level, or 0 if there is no discount.
+    max_depth: usize,
 }
 
-impl Shared {
-    /// Looks at a prompt's hits, a worker each. Gone through by depth, not sorted: a decision among thousands spends its time here.
-    /// `later` is the weight of what later requests lose by a held block that is computed again.
-    pub(super) fn learn(&mut self, hits: &[u32], later: f64) {
-        self.count(hits);
-        self.level();
-        self.tabulate(later);
+impl PopularPrefixDiscount {
+    /// Rebuilds the table from per-worker hits. Uses a counting sort, because this is the hot path
+    /// with thousands of workers.
+    pub(super) fn update(&mut self, hits: &[u32], recompute_weight: f64) {
+        self.count_depths(hits);
+        self.build_levels();
+        self.build_discounts(recompute_weight);
     }
 
-    fn count(&mut self, hits: &[u32]) {
-        let Self { counts, held, told, .. } = self;
-        let mut room = LEVELS;
-        // Most hold nothing, and are passed over together.
-        let some = hits.chunks(FEW).filter(|few| few.iter().fold(0, |any, hit| any | hit) > 0);
-        for hit in some.flatten().filter(|hit| **hit > 0) {
-            let at = (*hit).min(DEEPEST) as usize;
-            if at >= counts.len() {
-                held.resize(at / 64 + 1, 0);
-                told.resize(at / 64 + 1, 0);
-                counts.resize(held.len() * 64, 0);
+    fn count_depths(&mut self, hits: &[u32]) {
+        let Self { counts, seen_depths, level_depths, .. } = self;
+        let mut levels_left = MAX_LEVELS;
+        // Most workers have no hit, so skip all-zero chunks.
+        let nonzero_chunks = hits.chunks(SCAN_CHUNK_SIZE).filter(|chunk| chunk.iter().fold(0, |any, hit| any | hit) > 0);
+        for hit in nonzero_chunks.flatten().filter(|hit| **hit > 0) {
+            let depth = (*hit).min(MAX_DEPTH) as usize;
+            if depth >= counts.len() {
+                seen_depths.resize(depth / 64 + 1, 0);
+                level_depths.resize(depth / 64 + 1, 0);
+                counts.resize(seen_depths.len() * 64, 0);
             }
-            if counts[at] == 0 {
-                held[at / 64] |= 1 << (at % 64);
-                told[at / 64] |= u64::from(room > 0) << (at % 64);
-                room = room.saturating_sub(1);
+            if counts[depth] == 0 {
+                seen_depths[depth / 64] |= 1 << (depth % 64);
+                level_depths[depth / 64] |= u64::from(levels_left > 0) << (depth % 64);
+                levels_left = levels_left.saturating_sub(1);
             }
-            counts[at] += 1;
+            counts[depth] += 1;
         }
     }
 
-    /// Who holds more holds all that is before it, so what is not told apart counts as a little less.
-    fn level(&mut self) {
-        let Self { counts, held, told, levels, .. } = self;
+    /// Accumulates replica counts from the deepest hit down, and resets the counts and bitsets.
+    fn build_levels(&mut self) {
+        let Self { counts, seen_depths, level_depths, levels, .. } = self;
         levels.clear();
-        let mut holders = 0;
-        for (word, (held, told)) in held.iter_mut().zip(told).enumerate().rev() {
-            while *held != 0 {
-                let bit = 63 - held.leading_zeros() as usize;
-                holders += std::mem::take(&mut counts[word * 64 + bit]);
-                if *told >> bit & 1 == 1 {
-                    levels.push(((word * 64 + bit) as u32, holders));
+        let mut replicas = 0;
+        for (word, (seen_depths, level_depths)) in seen_depths.iter_mut().zip(level_depths).enumerate().rev() {
+            while *seen_depths != 0 {
+                let bit = 63 - seen_depths.leading_zeros() as usize;
+                replicas += std::mem::take(&mut counts[word * 64 + bit]);
+                if *level_depths >> bit & 1 == 1 {
+                    levels.push(((word * 64 + bit) as u32, replicas));
                 }
-                *held &= !(1 << bit);
+                *seen_depths &= !(1 << bit);
             }
-            *told = 0;
+            *level_depths = 0;
         }
     }
 
-    /// Works out what is spared at each depth, so that a worker's is looked up, not searched for.
-    fn tabulate(&mut self, later: f64) {
-        let Self { levels, table, deepest, .. } = self;
-        let mut spared = [0.0; LEVELS + 1];
-        let (mut before, mut sum) = (0, 0.0);
-        for (at, (depth, holders)) in levels.iter().rev().enumerate() {
-            let holders = f64::from(*holders);
-            let of_one = if holders > HOLDERS { 1.0 - HOLDERS / holders + later } else { 0.0 };
-            sum += f64::from(*depth - before) * of_one;
-            (before, spared[at + 1]) = (*depth, sum);
+    fn build_discounts(&mut self, recompute_weight: f64) {
+        let Self { levels, discounts, max_depth, .. } = self;
+        let mut cumulative = [0.0; MAX_LEVELS + 1];
+        let (mut previous_depth, mut sum) = (0, 0.0);
+        for (index, (depth, replicas)) in levels.iter().rev().enumerate() {
+            let replicas = f64::from(*replicas);
+            let per_block = if replicas > MAX_FULL_COST_REPLICAS { 1.0 - MAX_FULL_COST_REPLICAS / replicas + recompute_weight } else { 0.0 };
+            sum += f64::from(*depth - previous_depth) * per_block;
+            (previous_depth, cumulative[index + 1]) = (*depth, sum);
         }
-        *deepest = if sum > 0.0 { before as usize } else { 0 };
-        if *deepest > table.len() {
-            table.resize(*deepest, 0.0);
+        *max_depth = if sum > 0.0 { previous_depth as usize } else { 0 };
+        if *max_depth > discounts.len() {
+            discounts.resize(*max_depth, 0.0);
         }
-        let mut rest = &mut table[..*deepest];
-        let mut before = 0;
-        for ((depth, _), up_to) in levels.iter().rev().zip(spared).filter(|_| sum > 0.0) {
-            let (level, deeper) = rest.split_at_mut((*depth - before) as usize);
-            level.fill(sum - up_to);
-            (rest, before) = (deeper, *depth);
+        let mut rest = &mut discounts[..*max_depth];
+        let mut previous_depth = 0;
+        for ((depth, _), cached_discount) in levels.iter().rev().zip(cumulative).filter(|_| sum > 0.0) {
+            let (level, deeper) = rest.split_at_mut((*depth - previous_depth) as usize);
+            level.fill(sum - cached_discount);
+            (rest, previous_depth) = (deeper, *depth);
         }
     }
 
-    /// Whether nothing is shared by many.
     pub(super) fn is_empty(&self) -> bool {
-        self.deepest == 0
+        self.max_depth == 0
     }
 
-    /// Blocks that a worker with so many would have to compute, but not to pay for.
+    /// Returns the discount, in blocks of prefill, for a worker with `hit` cached blocks.
     #[inline]
-    pub(super) fn spared(&self, hit: u32) -> f64 {
-        self.table[..self.deepest].get(hit as usize).copied().unwrap_or(0.0)
+    pub(super) fn discount_blocks(&self, hit: u32) -> f64 {
+        self.discounts[..self.max_depth].get(hit as usize).copied().unwrap_or(0.0)
     }
 }
 
@@ -122,70 +119,69 @@ mod tests {
 
     use super::*;
 
-    fn of(hits: &[u32]) -> Shared {
-        let mut shared = Shared::default();
-        shared.learn(hits, 0.0);
-        shared
+    fn from_hits(hits: &[u32]) -> PopularPrefixDiscount {
+        let mut popular = PopularPrefixDiscount::default();
+        popular.update(hits, 0.0);
+        popular
     }
 
     #[test]
-    fn a_further_copy_of_what_many_hold_takes_nothing_from_later_requests() {
-        let mut shared = Shared::default();
-        shared.learn(&[0, 32, 32, 32, 96], 2.0);
-        assert!((shared.spared(0) - 32.0 * (0.5 + 2.0)).abs() < 1e-9, "{shared:?}");
-        shared.learn(&[0, 96, 32], 2.0);
-        assert_eq!(shared.spared(0), 0.0, "a conversation's");
+    fn popular_prefix_has_no_recompute_penalty() {
+        let mut popular = PopularPrefixDiscount::default();
+        popular.update(&[0, 32, 32, 32, 96], 2.0);
+        assert!((popular.discount_blocks(0) - 32.0 * (0.5 + 2.0)).abs() < 1e-9, "{popular:?}");
+        popular.update(&[0, 96, 32], 2.0);
+        assert_eq!(popular.discount_blocks(0), 0.0, "conversations are not discounted");
     }
 
     #[test]
-    fn what_one_or_two_hold_counts_in_full() {
+    fn no_discount_up_to_two_replicas() {
         for hits in [&[0, 0, 0][..], &[0, 40, 0], &[40, 40, 0], &[40, 8, 0]] {
-            assert!(hits.iter().all(|hit| of(hits).spared(*hit) == 0.0), "{hits:?}");
+            assert!(hits.iter().all(|hit| from_hits(hits).discount_blocks(*hit) == 0.0), "{hits:?}");
         }
     }
 
     #[test]
-    fn what_many_hold_counts_by_a_share_of_it() {
-        // Eight hold 32 blocks, one of them 32 more.
-        let shared = of(&[0, 32, 32, 32, 32, 32, 32, 32, 64]);
-        assert!((shared.spared(0) - 32.0 * 0.75).abs() < 1e-9, "{shared:?}");
-        assert_eq!((shared.spared(32), shared.spared(64)), (0.0, 0.0));
+    fn discount_scales_with_replica_count() {
+        // Eight workers cache 32 blocks; one of them caches 32 more.
+        let popular = from_hits(&[0, 32, 32, 32, 32, 32, 32, 32, 64]);
+        assert!((popular.discount_blocks(0) - 32.0 * 0.75).abs() < 1e-9, "{popular:?}");
+        assert_eq!((popular.discount_blocks(32), popular.discount_blocks(64)), (0.0, 0.0));
     }
 
-    /// The same, worker by worker and with a search for each.
-    fn plain(hits: &[u32]) -> Vec<(u32, f64)> {
+    fn reference_levels(hits: &[u32]) -> Vec<(u32, f64)> {
         let mut levels: Vec<(u32, f64)> = Vec::new();
         for hit in hits.iter().copied().filter(|hit| *hit > 0) {
-            let at = levels.partition_point(|(depth, _)| *depth < hit);
-            if levels.get(at).is_some_and(|(depth, _)| *depth == hit) {
-                levels[at].1 += 1.0;
-            } else if levels.len() < LEVELS {
-                levels.insert(at, (hit, 1.0));
-            } else if let Some((_, holders)) = at.checked_sub(1).and_then(|less| levels.get_mut(less)) {
-                *holders += 1.0;
+            let index = levels.partition_point(|(depth, _)| *depth < hit);
+            if levels.get(index).is_some_and(|(depth, _)| *depth == hit) {
+                levels[index].1 += 1.0;
+            } else if levels.len() < MAX_LEVELS {
+                levels.insert(index, (hit, 1.0));
+            } else if let Some((_, replicas)) = index.checked_sub(1).and_then(|shallower| levels.get_mut(shallower)) {
+                *replicas += 1.0;
             }
         }
-        let holders: Vec<f64> = (0..levels.len()).map(|at| levels[at..].iter().map(|(_, n)| n).sum()).collect();
-        let (mut before, mut spared) = (0, 0.0);
-        for ((depth, level), holders) in levels.iter_mut().zip(holders) {
-            spared += f64::from(*depth - before) * (1.0 - (HOLDERS / holders).min(1.0));
-            (before, *level) = (*depth, spared);
+        let replicas: Vec<f64> = (0..levels.len()).map(|index| levels[index..].iter().map(|(_, n)| n).sum()).collect();
+        let (mut previous_depth, mut cumulative) = (0, 0.0);
+        for ((depth, level), replicas) in levels.iter_mut().zip(replicas) {
+            cumulative += f64::from(*depth - previous_depth) * (1.0 - (MAX_FULL_COST_REPLICAS / replicas).min(1.0));
+            (previous_depth, *level) = (*depth, cumulative);
         }
         levels
     }
 
     proptest! {
         #[test]
-        fn equals_the_plain_way(prompts in prop::collection::vec(prop::collection::vec(0u32..40, 0..60), 1..4)) {
-            let mut shared = Shared::default();
+        fn matches_reference_implementation(prompts in prop::collection::vec(prop::collection::vec(0u32..40, 0..60), 1..4)) {
+            let mut popular = PopularPrefixDiscount::default();
             for hits in prompts {
-                shared.learn(&hits, 0.0);
-                let levels = plain(&hits);
-                let all = levels.last().map_or(0.0, |(_, all)| *all);
+                popular.update(&hits, 0.0);
+                let levels = reference_levels(&hits);
+                let total = levels.last().map_or(0.0, |(_, total)| *total);
                 for hit in 0..50 {
-                    let at = levels.partition_point(|(depth, _)| *depth <= hit);
-                    let up_to = at.checked_sub(1).map_or(0.0, |at| levels[at].1);
-                    prop_assert_eq!(shared.spared(hit).to_bits(), (all - up_to).to_bits());
+                    let index = levels.partition_point(|(depth, _)| *depth <= hit);
+                    let cached_discount = index.checked_sub(1).map_or(0.0, |index| levels[index].1);
+                    prop_assert_eq!(popular.discount_blocks(hit).to_bits(), (total - cached_discount).to_bits());
                 }
             }
         }
@@ -194,11 +190,11 @@ mod tests {
     #[test]
     fn many_depths_stay_within_bounds() {
         let hits: Vec<u32> = (0..1_000).collect();
-        let shared = of(&hits);
-        assert!(shared.levels.len() <= LEVELS);
-        for (less, more) in hits.iter().zip(&hits[1..]) {
-            let (a, b) = (shared.spared(*less), shared.spared(*more));
-            assert!(a.is_finite() && a >= b && b >= 0.0, "{less} {a} {b}");
+        let popular = from_hits(&hits);
+        assert!(popular.levels.len() <= MAX_LEVELS);
+        for (shallower, deeper) in hits.iter().zip(&hits[1..]) {
+            let (a, b) = (popular.discount_blocks(*shallower), popular.discount_blocks(*deeper));
+            assert!(a.is_finite() && a >= b && b >= 0.0, "{shallower} {a} {b}");
         }
     }
 }

@@ -1,44 +1,40 @@
-//! How fast a queue drains, measured while something waits: tokens per second, the last ones counting most.
+//! A time-weighted EWMA of the queue's drain rate in tokens per second.
 //!
-//! The estimate describes one backlog and is discarded when the queue empties, so a rate learned under overload never
-//! rejects a later request. Pure: time is an argument.
+//! The estimate is discarded when the queue empties, so a rate learned under overload never rejects
+//! a later request.
 
 use std::time::Duration;
 
-/// What happened this long ago counts a third.
-const MEMORY_S: f64 = 10.0;
+const TIME_CONSTANT_SECS: f64 = 10.0;
 
-/// Time with somebody waiting before the pace is believed.
-const BELIEVED_S: f64 = 1.0;
+/// The backlog duration required before the estimate is used.
+const WARMUP_SECS: f64 = 1.0;
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Drain {
-    /// Tokens, faded.
+pub(super) struct DrainRate {
+    /// Decayed sum of dispatched tokens.
     tokens: f64,
-    /// Seconds, faded in the same way.
+    /// Decayed sum of elapsed time.
     seconds: f64,
-    /// Seconds in all.
-    measured: f64,
-    /// Since when, while somebody waits.
-    since: Option<Duration>,
+    total_secs: f64,
+    /// `None` until the first request is queued.
+    last_update: Option<Duration>,
 }
 
-impl Drain {
-    /// Somebody waits from now on.
-    pub(super) fn resume(&mut self, now: Duration) {
-        self.since.get_or_insert(now);
+impl DrainRate {
+    /// Starts the clock unless it is already running.
+    pub(super) fn start(&mut self, now: Duration) {
+        self.last_update.get_or_insert(now);
     }
 
-    /// So many tokens were handed to a worker.
-    pub(super) fn note(&mut self, tokens: u64, now: Duration) {
-        self.pass(now);
+    pub(super) fn record(&mut self, tokens: u64, now: Duration) {
+        self.advance(now);
         self.tokens += tokens as f64;
     }
 
-    /// How long so many tokens take; zero while the pace is not known.
-    pub(super) fn time_for(&self, tokens: u64) -> Duration {
-        if self.measured < BELIEVED_S || self.tokens <= 0.0 {
+    /// Returns zero while the rate is unknown.
+    pub(super) fn time_to_drain(&self, tokens: u64) -> Duration {
+        if self.total_secs < WARMUP_SECS || self.tokens <= 0.0 {
             return Duration::ZERO;
         }
         let seconds = tokens as f64 * self.seconds / self.tokens;
@@ -46,17 +42,17 @@ impl Drain {
     }
 
     /// Advances the moving average to `now`.
-    pub(super) fn pass(&mut self, now: Duration) {
-        let Some(since) = self.since.replace(now) else {
-            self.since = None;
+    pub(super) fn advance(&mut self, now: Duration) {
+        let Some(last_update) = self.last_update.replace(now) else {
+            self.last_update = None;
             return;
         };
-        let passed = now.saturating_sub(since).as_secs_f64();
-        let faded = (-passed / MEMORY_S).exp();
-        self.tokens *= faded;
-        // The fading of a time that passes evenly, in one step.
-        self.seconds = self.seconds * faded + MEMORY_S * (1.0 - faded);
-        self.measured += passed;
+        let elapsed = now.saturating_sub(last_update).as_secs_f64();
+        let decay = (-elapsed / TIME_CONSTANT_SECS).exp();
+        self.tokens *= decay;
+        // The second term integrates the decay over the elapsed interval.
+        self.seconds = self.seconds * decay + TIME_CONSTANT_SECS * (1.0 - decay);
+        self.total_secs += elapsed;
     }
 }
 
@@ -69,13 +65,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pace_that_changes_is_followed() {
-        let mut drain = Drain::default();
-        drain.resume(ms(0));
-        (1..=200).for_each(|at| drain.note(1_000, ms(at * 100)));
-        let fast = drain.time_for(10_000).as_secs_f64();
-        (1..=400).for_each(|at| drain.note(100, ms(20_000 + at * 100)));
-        let slow = drain.time_for(10_000).as_secs_f64();
+    fn tracks_changing_rate() {
+        let mut rate = DrainRate::default();
+        rate.start(ms(0));
+        (1..=200).for_each(|step| rate.record(1_000, ms(step * 100)));
+        let fast = rate.time_to_drain(10_000).as_secs_f64();
+        (1..=400).for_each(|step| rate.record(100, ms(20_000 + step * 100)));
+        let slow = rate.time_to_drain(10_000).as_secs_f64();
         assert!((0.9..1.1).contains(&fast) && (7.0..11.0).contains(&slow), "{fast} then {slow}");
     }
 }

@@ -1,97 +1,97 @@
-//! The words of a queue: what a request brings, what it holds while it waits, and why it is not let in.
-//!
-//! Made by the router shard and by [`super::Queue`]. Pure data.
+//! Queue entries and rejection reasons.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::workers::admission::HeldBack;
-use crate::workers::prefix_hits::Hits;
+use crate::workers::admission::QueueReason;
+use crate::workers::prefix_hits::PrefixHits;
 
-/// What a request brings to the queue.
+/// The attributes that determine a request's admission and position in the queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Claim {
-    /// Whose; empty for nobody's in particular.
+pub struct QueueAttributes {
+    /// The tenant name; empty if anonymous.
     pub tenant: Arc<str>,
-    /// Its tenant's part beside others, 1 to 1,000.
+    /// The tenant's fair-share weight, from 1 to 1,000.
     pub weight: u32,
-    /// Its class; lower goes first.
+    /// The priority class. Lower values are dispatched first.
     pub priority: i32,
-    /// Prompt tokens to compute.
-    pub miss_tokens: u64,
-    /// How long that takes at the worker that would compute it, as far as it is known.
-    pub prefill: Duration,
-    /// Those and the answer's expected tokens: what a turn costs.
+    /// Prompt tokens to compute, as estimated on arrival.
+    pub uncached_tokens: u64,
+    /// The estimated prefill time on the best worker.
+    pub prefill_time: Duration,
+    /// Uncached prompt tokens plus expected output tokens.
     pub cost_tokens: u64,
-    /// When it has no use any more, on the queue's clock.
+    /// The deadline on the queue's clock.
     pub deadline: Duration,
-    /// It had begun and lost its worker: it goes before all classes and is always let in.
-    pub begun: bool,
-    /// An eligible worker is free on arrival, so the drain rate of requests queued for other workers does not apply.
+    /// Whether the request lost its worker mid-generation. Failovers are always admitted and
+    /// precede all classes.
+    pub is_failover: bool,
+    /// An eligible worker is free on arrival, so the drain rate of requests queued for other
+    /// workers does not apply.
     pub has_capacity: bool,
 }
 
-/// Names a waiting request; never used twice.
+/// Identifies a queued request. A queue never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place(pub(super) u64);
+pub struct EntryId(pub(super) u64);
 
 /// A waiting request.
 #[derive(Debug)]
-pub struct Entry<T> {
-    /// What it brought.
-    pub claim: Claim,
-    /// Since when.
-    pub since: Duration,
-    /// Why it waits.
-    pub held_back: HeldBack,
-    /// The caller's.
+pub struct QueueEntry<T> {
+    /// Tenant, priority and cost.
+    pub attrs: QueueAttributes,
+    /// The arrival time on the queue's clock.
+    pub enqueued_at: Duration,
+    /// Why the request could not be routed on arrival.
+    pub queue_reason: QueueReason,
+    /// The caller's data.
     pub payload: T,
-    pub(super) key: u64,
+    pub(super) sort_key: u64,
     pub(super) parked: bool,
-    /// What the caches held of its prompt when that was looked up last, and when that was.
-    pub(super) seen: Option<(Duration, Hits)>,
+    /// The time and result of the last prefix index lookup.
+    pub(super) cached_hits: Option<(Duration, PrefixHits)>,
 }
 
-/// Why a request is not let in, or not kept.
+/// Why the queue rejected or dropped a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
-    /// Its tenant holds its part of the places already.
+pub enum ShedReason {
+    /// The tenant has used its share of the queue.
     TenantShare,
-    /// All places are taken by others with as much right.
+    /// The queue is full and no entry can be displaced.
     Full,
-    /// At the measured pace its turn would come too late.
-    Hopeless,
-    /// It had a place, and one with more right needed it.
+    /// The request would expire before dispatch at the current drain rate.
+    PredictedTimeout,
+    /// A request of higher priority, or of a tenant with a smaller backlog, displaced this one.
     Displaced,
-    /// It waited as long as anybody may.
-    Waited,
-    /// Its own deadline passed.
+    /// The maximum queue time elapsed.
+    Timeout,
+    /// The request's deadline passed.
     Deadline,
 }
 
-impl Reason {
-    /// A fixed word for labels.
+impl ShedReason {
+    /// Returns the metric label value.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::TenantShare => "tenant_share",
             Self::Full => "full",
-            Self::Hopeless => "predicted_timeout",
+            Self::PredictedTimeout => "predicted_timeout",
             Self::Displaced => "displaced",
-            Self::Waited => "timeout",
+            Self::Timeout => "timeout",
             Self::Deadline => "deadline",
         }
     }
 }
 
-/// A refusal.
+/// A rejection with a retry hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refusal {
-    /// Why.
-    pub reason: Reason,
-    /// When another try may do, from the measured pace.
+pub struct QueueRejection {
+    /// The cause of the rejection.
+    pub reason: ShedReason,
+    /// The suggested retry delay, based on the drain rate.
     pub retry_after: Duration,
 }
 
-/// A place and whoever had to make way for it, or the refusal and what was offered.
-pub type Offered<T> = Result<(Place, Option<Entry<T>>), (Refusal, T)>;
+/// The new entry's ID and any displaced entry, or the rejection and the payload.
+pub type EnqueueResult<T> = Result<(EntryId, Option<QueueEntry<T>>), (QueueRejection, T)>;

@@ -1,10 +1,11 @@
-//! Who goes next when every worker is taken, and who is not let in at all.
+//! A bounded, weighted fair queue for requests that arrive while all of a model's workers are
+//! saturated.
 //!
-//! Called by the router shard under its lock, one queue a model. Classes go by priority, lower numbers first. Inside a class
-//! tenants take turns by tokens ([`lane`]), inside a tenant the earliest deadline goes first, or what is cached now, or the smallest
-//! miss ([`order`]). [`turns`] gives those whose turn it is to workers. Who has waited too long goes next once in a while, whatever its class. Room is judged by [`rooms`], time by what [`drain`]
-//! has measured. Pure: time is an argument, `T` is whatever the caller wants back. Every step is O(log n) in what waits.
-//! Bounds: [`QueueConfig::places`] entries, [`QueueConfig::tenant_places`] of one tenant; those that had begun before come on top.
+//! Priority classes are served in ascending order. Within a class, tenants share tokens by weight;
+//! within a tenant, [`QueueOrder`] applies. Aging prevents starvation of low priorities. Requests
+//! that would time out at the measured drain rate are rejected on arrival.
+//!
+//! Enqueue and dequeue are O(log n). Failover requests are exempt from the capacity limits.
 
 mod drain_rate;
 mod entry;
@@ -23,312 +24,309 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::Serialize;
 
-use drain_rate::Drain;
-pub use entry::Claim;
-pub use entry::Entry;
-pub use entry::Offered;
-pub use entry::Place;
-pub use entry::Reason;
-pub use entry::Refusal;
-use priority_class::Lane;
-pub use ordering::Order;
-use shedding::Holding;
-use crate::workers::admission::HeldBack;
-use crate::workers::admission::Rooms;
+use drain_rate::DrainRate;
+pub use entry::QueueAttributes;
+pub use entry::QueueEntry;
+pub use entry::EnqueueResult;
+pub use entry::EntryId;
+pub use entry::ShedReason;
+pub use entry::QueueRejection;
+use priority_class::PriorityClass;
+pub use ordering::QueueOrder;
+use shedding::TenantUsage;
+use crate::workers::admission::QueueReason;
+use crate::workers::admission::AdmissionThresholds;
 
-/// Every so many turns one goes to who has waited too long.
-pub const OVERDUE_TURN: u32 = 8;
+/// One in this many dispatches goes to the oldest overdue request, regardless of priority.
+pub const AGING_INTERVAL: u32 = 8;
 
-/// Bounds of what a refused client is told to wait, whatever was measured.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Settings of one queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct QueueConfig {
-    /// Requests of one model that may wait; 0 refuses at once when all workers are taken.
-    pub places: usize,
-    /// Of these, for one named tenant. Requests without a tenant may take all.
-    pub tenant_places: usize,
-    /// Milliseconds that a request waits at most, if its own deadline is not earlier.
-    pub wait_ms_max: u64,
-    /// Milliseconds after which a waiting request takes every [`OVERDUE_TURN`]th turn, oldest first.
-    pub overdue_ms: u64,
-    /// What goes first inside a tenant.
-    pub order: Order,
-    /// Of [`Order::Cached`]: milliseconds of patience for each millisecond of prefill that a request still needs. No
-    /// setting: what it may do at most is [`Self::passed_ms_max`], which is one.
-    pub patience: u32,
-    /// Of [`Order::Cached`]: nobody goes before another one of its tenant and class whose deadline is earlier by more than so
-    /// many milliseconds.
-    pub passed_ms_max: u64,
-    /// When a worker counts as taken.
-    pub rooms: Rooms,
+    /// Maximum queued requests per model; 0 rejects requests as soon as all workers are saturated.
+    pub capacity: usize,
+    /// Maximum queued requests per tenant. Anonymous requests are exempt.
+    pub tenant_capacity: usize,
+    /// Maximum queue time in milliseconds, unless the request's deadline is earlier.
+    pub max_wait_ms: u64,
+    /// Queue time in milliseconds after which a request is overdue; see [`AGING_INTERVAL`].
+    pub aging_threshold_ms: u64,
+    /// The order of requests within a tenant.
+    pub order: QueueOrder,
+    /// For [`QueueOrder::Cached`]: milliseconds added to the sort key per millisecond of remaining
+    /// prefill.
+    pub prefill_penalty: u32,
+    /// For [`QueueOrder::Cached`]: a request never overtakes one of the same tenant and class whose
+    /// deadline is earlier by more than this.
+    pub reorder_window_ms: u64,
+    /// The load at which a worker is saturated.
+    pub thresholds: AdmissionThresholds,
 }
 
 impl Default for QueueConfig {
     fn default() -> Self {
         Self {
-            places: 1_024,
-            tenant_places: 512,
-            wait_ms_max: 60_000,
-            overdue_ms: 5_000,
-            order: Order::Cached,
-            patience: 10,
-            passed_ms_max: 10_000,
-            rooms: Rooms::default(),
+            capacity: 1_024,
+            tenant_capacity: 512,
+            max_wait_ms: 60_000,
+            aging_threshold_ms: 5_000,
+            order: QueueOrder::Cached,
+            prefill_penalty: 10,
+            reorder_window_ms: 10_000,
+            thresholds: AdmissionThresholds::default(),
         }
     }
 }
 
-/// See the module.
+/// A priority queue with per-tenant fairness, aging and load shedding.
 #[derive(Debug)]
-pub struct Queue<T> {
+pub struct FairQueue<T> {
     config: QueueConfig,
-    entries: HashMap<Place, Entry<T>>,
-    lanes: BTreeMap<i32, Lane>,
-    /// Since when, of those that are not parked.
-    ages: BTreeSet<(Duration, Place)>,
-    deadlines: BTreeSet<(Duration, Place)>,
-    tenants: HashMap<Arc<str>, Holding>,
-    sizes: BTreeSet<(u64, Arc<str>)>,
-    parked: Vec<Place>,
-    drain: Drain,
-    next: u64,
-    /// Turns since one went to an overdue request.
-    turns: u32,
-    /// Tenants passed over for now, each in a class.
-    aside: Vec<(i32, Arc<str>)>,
+    entries: HashMap<EntryId, QueueEntry<T>>,
+    classes: BTreeMap<i32, PriorityClass>,
+    /// Unparked entries by enqueue time.
+    by_arrival: BTreeSet<(Duration, EntryId)>,
+    deadlines: BTreeSet<(Duration, EntryId)>,
+    tenants: HashMap<Arc<str>, TenantUsage>,
+    tenants_by_usage: BTreeSet<(u64, Arc<str>)>,
+    parked: Vec<EntryId>,
+    drain_rate: DrainRate,
+    next_id: u64,
+    dispatches_since_aging: u32,
+    /// The priority class and name of each suspended tenant.
+    suspended: Vec<(i32, Arc<str>)>,
 }
 
-impl<T> Queue<T> {
-    /// An empty one.
+impl<T> FairQueue<T> {
+    /// Creates an empty queue.
     #[must_use]
     pub fn new(config: QueueConfig) -> Self {
         Self {
             config,
             entries: HashMap::new(),
-            lanes: BTreeMap::new(),
-            ages: BTreeSet::new(),
+            classes: BTreeMap::new(),
+            by_arrival: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             tenants: HashMap::new(),
-            sizes: BTreeSet::new(),
+            tenants_by_usage: BTreeSet::new(),
             parked: Vec::new(),
-            drain: Drain::default(),
-            next: 0,
-            turns: 0,
-            aside: Vec::new(),
+            drain_rate: DrainRate::default(),
+            next_id: 0,
+            dispatches_since_aging: 0,
+            suspended: Vec::new(),
         }
     }
 
-    /// Requests that wait.
+    /// Returns the number of queued requests.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether none does.
+    /// Returns whether no request is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// A waiting request.
+    /// Returns a queued request.
     #[must_use]
-    pub fn get(&self, place: Place) -> Option<&Entry<T>> {
-        self.entries.get(&place)
+    pub fn get(&self, entry_id: EntryId) -> Option<&QueueEntry<T>> {
+        self.entries.get(&entry_id)
     }
 
-    /// Lets a request in, or says why not. Whoever had to make way for it comes back with it.
+    /// Enqueues a request and returns its ID with the entry it displaced, if any.
     ///
     /// # Errors
-    /// The refusal, and the payload.
-    pub fn offer(&mut self, claim: Claim, payload: T, now: Duration) -> Offered<T> {
-        self.offer_held_back(claim, HeldBack::Turn, payload, now)
+    /// Returns the rejection and the payload if the request is shed.
+    pub fn enqueue(&mut self, attrs: QueueAttributes, payload: T, now: Duration) -> EnqueueResult<T> {
+        self.enqueue_with_reason(attrs, QueueReason::QueueNotEmpty, payload, now)
     }
 
-    /// As [`Self::offer`], of one of which it is known why it waits.
+    /// Like [`Self::enqueue`], and records why the request has to wait.
     ///
     /// # Errors
-    /// The refusal, and the payload.
-    pub fn offer_held_back(&mut self, claim: Claim, held_back: HeldBack, payload: T, now: Duration) -> Offered<T> {
-        if !claim.begun && self.hopeless(&claim, now) {
-            let late = self.wait(&claim).saturating_sub(self.patience(&claim, now));
-            return Err((Refusal { reason: Reason::Hopeless, retry_after: bounded(late) }, payload));
+    /// Returns the rejection and the payload if the request is shed.
+    pub fn enqueue_with_reason(&mut self, attrs: QueueAttributes, queue_reason: QueueReason, payload: T, now: Duration) -> EnqueueResult<T> {
+        if !attrs.is_failover && self.would_time_out(&attrs, now) {
+            let excess_wait = self.estimate_wait(&attrs).saturating_sub(self.max_wait(&attrs, now));
+            return Err((QueueRejection { reason: ShedReason::PredictedTimeout, retry_after: clamp_retry_after(excess_wait) }, payload));
         }
-        let victim = match self.make_way(&claim) {
+        let victim = match self.select_victim(&attrs) {
             Ok(victim) => victim,
-            Err(reason) => return Err((Refusal { reason, retry_after: self.retry_after(&claim) }, payload)),
+            Err(reason) => return Err((QueueRejection { reason, retry_after: self.retry_after(&attrs) }, payload)),
         };
-        let displaced = victim.and_then(|place| self.remove(place, now));
-        Ok((self.insert(claim, held_back, payload, now), displaced))
+        let displaced = victim.and_then(|entry_id| self.remove(entry_id, now));
+        Ok((self.insert(attrs, queue_reason, payload, now), displaced))
     }
 
-    /// Whose turn it is; parked ones have none.
+    /// Returns the next request to dispatch, skipping parked ones.
     #[must_use]
-    pub fn next(&self, now: Duration) -> Option<Place> {
-        let regular = self.lanes.values().find_map(Lane::next)?;
-        if self.turns + 1 < OVERDUE_TURN {
+    pub fn peek(&self, now: Duration) -> Option<EntryId> {
+        let regular = self.classes.values().find_map(PriorityClass::peek)?;
+        if self.dispatches_since_aging + 1 < AGING_INTERVAL {
             return Some(regular);
         }
-        Some(self.overdue(now).unwrap_or(regular))
+        Some(self.oldest_overdue(now).unwrap_or(regular))
     }
 
-    /// Takes out the request whose turn it is, and charges its tenant what was expected when it came.
-    pub fn take(&mut self, place: Place, now: Duration) -> Option<Entry<T>> {
-        let computed = self.entries.get(&place)?.claim.miss_tokens;
-        self.take_for(place, computed, now)
+    /// Dequeues a request and charges its tenant the cost estimated on arrival.
+    pub fn dequeue(&mut self, entry_id: EntryId, now: Duration) -> Option<QueueEntry<T>> {
+        let prefill_tokens = self.entries.get(&entry_id)?.attrs.uncached_tokens;
+        self.dequeue_with_cost(entry_id, prefill_tokens, now)
     }
 
-    /// The same when it is known how many prompt tokens have to be computed for it: what is cached changes while it waits, and
-    /// tenants share what is really computed.
-    pub fn take_for(&mut self, place: Place, computed_tokens: u64, now: Duration) -> Option<Entry<T>> {
-        let by_age = self.overdue(now);
-        self.turns = match by_age {
-            Some(oldest) if oldest == place => 0,
-            Some(_) => self.turns.saturating_add(1),
+    /// Dequeues a request and charges its tenant the expected output plus `prefill_tokens`, which
+    /// reflects cache changes since arrival.
+    pub fn dequeue_with_cost(&mut self, entry_id: EntryId, prefill_tokens: u64, now: Duration) -> Option<QueueEntry<T>> {
+        let by_age = self.oldest_overdue(now);
+        self.dispatches_since_aging = match by_age {
+            Some(oldest) if oldest == entry_id => 0,
+            Some(_) => self.dispatches_since_aging.saturating_add(1),
             None => 0,
         };
-        let entry = self.entries.get(&place)?;
-        let (class, claim) = (class_of(&entry.claim), entry.claim.clone());
-        if let Some(lane) = self.lanes.get_mut(&class) {
-            lane.charge(&claim, claim.cost_tokens.saturating_sub(claim.miss_tokens) + computed_tokens);
+        let entry = self.entries.get(&entry_id)?;
+        let (priority, attrs) = (effective_priority(&entry.attrs), entry.attrs.clone());
+        if let Some(class) = self.classes.get_mut(&priority) {
+            class.charge(&attrs, attrs.cost_tokens.saturating_sub(attrs.uncached_tokens) + prefill_tokens);
         }
-        // Who waits is counted by what was expected, so the pace is, too.
-        self.drain.note(claim.cost_tokens, now);
-        self.remove(place, now)
+        // The backlog is measured in arrival estimates, so the drain rate must be too.
+        self.drain_rate.record(attrs.cost_tokens, now);
+        self.remove(entry_id, now)
     }
 
-    /// Takes out a request that wants nothing any more. `None` when it is not there.
-    pub fn remove(&mut self, place: Place, now: Duration) -> Option<Entry<T>> {
-        let entry = self.entries.remove(&place)?;
-        let class = class_of(&entry.claim);
-        if let Some(lane) = self.lanes.get_mut(&class) {
-            lane.remove(&entry.claim, entry.key, place, entry.parked);
-            if lane.is_empty() {
-                self.lanes.remove(&class);
+    /// Removes a request without charging its tenant.
+    pub fn remove(&mut self, entry_id: EntryId, now: Duration) -> Option<QueueEntry<T>> {
+        let entry = self.entries.remove(&entry_id)?;
+        let priority = effective_priority(&entry.attrs);
+        if let Some(class) = self.classes.get_mut(&priority) {
+            class.remove(&entry.attrs, entry.sort_key, entry_id, entry.parked);
+            if class.is_empty() {
+                self.classes.remove(&priority);
             }
         }
-        self.ages.remove(&(entry.since, place));
-        self.deadlines.remove(&(self.limit(&entry.claim, entry.since), place));
-        self.count(&entry.claim, false);
+        self.by_arrival.remove(&(entry.enqueued_at, entry_id));
+        self.deadlines.remove(&(self.expires_at(&entry.attrs, entry.enqueued_at), entry_id));
+        self.update_usage(&entry.attrs, false);
         if entry.parked {
-            self.parked.retain(|parked| *parked != place);
+            self.parked.retain(|parked| *parked != entry_id);
         }
-        self.drain.pass(now);
+        self.drain_rate.advance(now);
         if self.entries.is_empty() {
-            self.drain = Drain::default();
+            self.drain_rate = DrainRate::default();
         }
         Some(entry)
     }
 
-    /// Passes over a request until [`Queue::unpark`]: no worker with room may have it.
-    pub fn park(&mut self, place: Place) {
-        let Some(entry) = self.entries.get_mut(&place).filter(|entry| !entry.parked) else { return };
+    /// Skips a request until [`Self::unpark_all`].
+    pub fn park(&mut self, entry_id: EntryId) {
+        let Some(entry) = self.entries.get_mut(&entry_id).filter(|entry| !entry.parked) else { return };
         entry.parked = true;
-        self.ages.remove(&(entry.since, place));
-        if let Some(lane) = self.lanes.get_mut(&class_of(&entry.claim)) {
-            lane.park(&entry.claim, entry.key, place);
+        self.by_arrival.remove(&(entry.enqueued_at, entry_id));
+        if let Some(class) = self.classes.get_mut(&effective_priority(&entry.attrs)) {
+            class.park(&entry.attrs, entry.sort_key, entry_id);
         }
-        self.parked.push(place);
+        self.parked.push(entry_id);
     }
 
-    /// Passes over all that this one's tenant has in its class until [`Queue::unpark`], but for who has waited too long.
-    pub fn set_aside(&mut self, place: Place) {
-        let Some(claim) = self.entries.get(&place).map(|entry| &entry.claim) else { return };
-        let class = class_of(claim);
-        if let Some(lane) = self.lanes.get_mut(&class) {
-            lane.set_aside(&claim.tenant, true);
-            self.aside.push((class, claim.tenant.clone()));
+    /// Skips this entry's tenant in its priority class until [`Self::unpark_all`]. Aging still
+    /// applies.
+    pub fn suspend_tenant(&mut self, entry_id: EntryId) {
+        let Some(attrs) = self.entries.get(&entry_id).map(|entry| &entry.attrs) else { return };
+        let priority = effective_priority(attrs);
+        if let Some(class) = self.classes.get_mut(&priority) {
+            class.set_suspended(&attrs.tenant, true);
+            self.suspended.push((priority, attrs.tenant.clone()));
         }
     }
 
-    /// Lets those that were passed over wait for their turn again.
-    pub fn unpark(&mut self) {
-        for (class, tenant) in std::mem::take(&mut self.aside) {
-            if let Some(lane) = self.lanes.get_mut(&class) {
-                lane.set_aside(&tenant, false);
+    /// Resumes all parked requests and suspended tenants.
+    pub fn unpark_all(&mut self) {
+        for (priority, tenant) in std::mem::take(&mut self.suspended) {
+            if let Some(class) = self.classes.get_mut(&priority) {
+                class.set_suspended(&tenant, false);
             }
         }
-        for place in std::mem::take(&mut self.parked) {
-            let Some(entry) = self.entries.get_mut(&place) else { continue };
+        for entry_id in std::mem::take(&mut self.parked) {
+            let Some(entry) = self.entries.get_mut(&entry_id) else { continue };
             entry.parked = false;
-            self.ages.insert((entry.since, place));
-            if let Some(lane) = self.lanes.get_mut(&class_of(&entry.claim)) {
-                lane.unpark(&entry.claim, entry.key, place);
+            self.by_arrival.insert((entry.enqueued_at, entry_id));
+            if let Some(class) = self.classes.get_mut(&effective_priority(&entry.attrs)) {
+                class.unpark(&entry.attrs, entry.sort_key, entry_id);
             }
         }
     }
 
-    /// Takes out those whose time is over, each with why.
-    pub fn expire(&mut self, now: Duration) -> Vec<(Entry<T>, Refusal)> {
-        let mut gone = Vec::new();
-        while let Some((limit, place)) = self.deadlines.first().copied().filter(|(limit, _)| *limit <= now) {
-            let Some(entry) = self.remove(place, now) else {
-                self.deadlines.remove(&(limit, place));
+    /// Removes and returns the requests that timed out or missed their deadline.
+    pub fn expire(&mut self, now: Duration) -> Vec<(QueueEntry<T>, QueueRejection)> {
+        let mut expired = Vec::new();
+        while let Some((expires_at, entry_id)) = self.deadlines.first().copied().filter(|(expires_at, _)| *expires_at <= now) {
+            let Some(entry) = self.remove(entry_id, now) else {
+                self.deadlines.remove(&(expires_at, entry_id));
                 continue;
             };
-            let reason = if entry.claim.deadline <= now { Reason::Deadline } else { Reason::Waited };
-            let retry_after = self.retry_after(&entry.claim);
-            gone.push((entry, Refusal { reason, retry_after }));
+            let reason = if entry.attrs.deadline <= now { ShedReason::Deadline } else { ShedReason::Timeout };
+            let retry_after = self.retry_after(&entry.attrs);
+            expired.push((entry, QueueRejection { reason, retry_after }));
         }
-        gone
+        expired
     }
 
-    /// When a refused request of this kind may try again, from the measured pace.
+    /// Returns the `Retry-After` delay for a rejected request, from 1 to 60 seconds.
     #[must_use]
-    pub fn retry_after(&self, claim: &Claim) -> Duration {
-        bounded(self.wait(claim))
+    pub fn retry_after(&self, attrs: &QueueAttributes) -> Duration {
+        clamp_retry_after(self.estimate_wait(attrs))
     }
 
-    /// How long a request of this kind would wait for its turn; zero while nothing was measured.
+    /// Estimates the queue time of a new request. Returns zero until the drain rate is known.
     #[must_use]
-    pub fn wait(&self, claim: &Claim) -> Duration {
-        let class = class_of(claim);
-        let before: u64 = self.lanes.range(..class).map(|(_, lane)| lane.tokens()).sum();
-        let beside = self.lanes.get(&class).map_or(0, |lane| lane.tokens_before(claim));
-        self.drain.time_for(before + beside)
+    pub fn estimate_wait(&self, attrs: &QueueAttributes) -> Duration {
+        let priority = effective_priority(attrs);
+        let higher_priority_tokens: u64 = self.classes.range(..priority).map(|(_, class)| class.tokens()).sum();
+        let same_class_tokens = self.classes.get(&priority).map_or(0, |class| class.tokens_ahead(attrs));
+        self.drain_rate.time_to_drain(higher_priority_tokens + same_class_tokens)
     }
 
-    fn patience(&self, claim: &Claim, now: Duration) -> Duration {
-        self.limit(claim, now).saturating_sub(now)
+    fn max_wait(&self, attrs: &QueueAttributes, now: Duration) -> Duration {
+        self.expires_at(attrs, now).saturating_sub(now)
     }
 
-    fn hopeless(&self, claim: &Claim, now: Duration) -> bool {
-        !claim.has_capacity && self.wait(claim) > self.patience(claim, now)
+    fn would_time_out(&self, attrs: &QueueAttributes, now: Duration) -> bool {
+        !attrs.has_capacity && self.estimate_wait(attrs) > self.max_wait(attrs, now)
     }
 
-    /// When it is taken out at the latest.
-    fn limit(&self, claim: &Claim, since: Duration) -> Duration {
-        self.config.limit(claim, since)
+    fn expires_at(&self, attrs: &QueueAttributes, enqueued_at: Duration) -> Duration {
+        self.config.expires_at(attrs, enqueued_at)
     }
 
-    /// The oldest that is not parked, if it has waited too long.
-    fn overdue(&self, now: Duration) -> Option<Place> {
-        let long = Duration::from_millis(self.config.overdue_ms);
-        let oldest = self.ages.first().filter(|(since, _)| now.saturating_sub(*since) >= long);
-        oldest.map(|(_, place)| *place)
+    fn oldest_overdue(&self, now: Duration) -> Option<EntryId> {
+        let threshold = Duration::from_millis(self.config.aging_threshold_ms);
+        let oldest = self.by_arrival.first().filter(|(enqueued_at, _)| now.saturating_sub(*enqueued_at) >= threshold);
+        oldest.map(|(_, entry_id)| *entry_id)
     }
 
-    fn insert(&mut self, claim: Claim, held_back: HeldBack, payload: T, now: Duration) -> Place {
-        let place = Place(self.next);
-        self.next += 1;
-        let key = self.config.key(&claim, now);
-        self.drain.resume(now);
-        self.lanes.entry(class_of(&claim)).or_default().insert(&claim, key, place);
-        self.ages.insert((now, place));
-        self.deadlines.insert((self.limit(&claim, now), place));
-        self.count(&claim, true);
-        self.entries.insert(place, Entry { claim, since: now, held_back, payload, key, parked: false, seen: None });
-        place
+    fn insert(&mut self, attrs: QueueAttributes, queue_reason: QueueReason, payload: T, now: Duration) -> EntryId {
+        let entry_id = EntryId(self.next_id);
+        self.next_id += 1;
+        let sort_key = self.config.sort_key(&attrs, now);
+        self.drain_rate.start(now);
+        self.classes.entry(effective_priority(&attrs)).or_default().insert(&attrs, sort_key, entry_id);
+        self.by_arrival.insert((now, entry_id));
+        self.deadlines.insert((self.expires_at(&attrs, now), entry_id));
+        self.update_usage(&attrs, true);
+        self.entries.insert(entry_id, QueueEntry { attrs, enqueued_at: now, queue_reason, payload, sort_key, parked: false, cached_hits: None });
+        entry_id
     }
 }
 
-fn class_of(claim: &Claim) -> i32 {
-    if claim.begun { i32::MIN } else { claim.priority }
+fn effective_priority(attrs: &QueueAttributes) -> i32 {
+    if attrs.is_failover { i32::MIN } else { attrs.priority }
 }
 
-fn bounded(wait: Duration) -> Duration {
-    wait.clamp(RETRY_MIN, RETRY_MAX)
+fn clamp_retry_after(wait: Duration) -> Duration {
+    wait.clamp(MIN_RETRY_AFTER, MAX_RETRY_AFTER)
 }

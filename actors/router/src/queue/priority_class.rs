@@ -1,11 +1,9 @@
-//! One class of a queue: tenants take turns by tokens.
+//! Weighted fair queueing among the tenants of one priority class.
 //!
-//! Deficit round robin with the rounds left out: what a tenant was served, divided by its weight, is its account; the
-//! smallest account goes next and is charged with what its turn costs. That is the round robin whose quantum is one token:
-//! two tenants that both wait are never served further apart than one request of each, and no turn loops over rounds.
-//! Who comes to wait starts at the class's present account, or at its own if that is larger: a tenant that sends one
-//! request at a time wins nothing. Called by [`super::Queue`]. Pure. Bounds: one entry per tenant that waits, and
-//! [`DEBTORS_MAX`] that do not.
+//! A tenant's virtual time is its served tokens divided by its weight, and the lowest goes next.
+//! This equals deficit round robin with a one-token quantum: two backlogged tenants never differ by
+//! more than one request each. A returning tenant resumes at the later of its own and the class's
+//! virtual time, so sending one request at a time gains nothing.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -13,227 +11,217 @@ use std::ops::Bound::Excluded;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
-use super::Claim;
-use super::Place;
+use super::QueueAttributes;
+use super::EntryId;
 
-/// Tenants remembered that wait for nothing and were served beyond the class's present account.
-const DEBTORS_MAX: usize = 4_096;
+const MAX_IDLE_TENANTS: usize = 4_096;
 
-/// Accounts are kept in this part of a token, so that a weight divides them finely.
-const FINE: u64 = 1_024;
+/// Fixed-point units of virtual time per token.
+const VIRTUAL_TIME_SCALE: u64 = 1_024;
 
-/// One tenant's waiting requests.
 #[derive(Debug, Default)]
-struct Tenant {
-    /// Served so far by weight, in parts of a token.
-    account: u64,
+struct TenantQueue {
+    virtual_time: u64,
     weight: u32,
-    /// Who waits, next first.
-    order: BTreeSet<(u64, Place)>,
-    /// Passed over for now, still waiting.
-    parked: usize,
-    /// Tokens of all of them.
+    /// Unparked entries by sort key.
+    entries: BTreeSet<(u64, EntryId)>,
+    num_parked: usize,
+    /// The total cost of all entries, including parked ones.
     tokens: u64,
-    /// Up to where those behind the front were looked at again; none at the beginning of a round.
-    looked: Option<(u64, Place)>,
-    /// All of them are passed over for now.
-    aside: bool,
+    /// The end of the last rescore window, or `None` at the start of a rotation.
+    rescore_cursor: Option<(u64, EntryId)>,
+    suspended: bool,
 }
 
-impl Tenant {
-    fn waits(&self) -> bool {
-        !self.order.is_empty() || self.parked > 0
+impl TenantQueue {
+    fn is_backlogged(&self) -> bool {
+        !self.entries.is_empty() || self.num_parked > 0
     }
 
-    /// Whether somebody of it may be taken.
-    fn may_be_taken(&self) -> bool {
-        !self.aside && !self.order.is_empty()
+    fn is_ready(&self) -> bool {
+        !self.suspended && !self.entries.is_empty()
     }
 
-    /// See [`Lane::looks`].
-    fn looks(&mut self, turn: Place, front: usize, more: usize, span: u64) -> Vec<Place> {
-        let Self { order, looked, .. } = self;
-        // One whose turn is for its age is not the first.
-        let Some(first) = order.first().copied().filter(|(_, place)| *place == turn) else { return Vec::new() };
-        let mut some: Vec<Place> = order.iter().take(front).map(|(_, place)| *place).collect();
-        let Some(last) = order.iter().nth(front - 1).copied() else { return some };
-        // Behind the front, from where the last look ended, as far as one may come forward.
-        let (from, reach) = (looked.map_or(last, |looked| last.max(looked)), first.0.saturating_add(span));
-        let rest = order.range((Excluded(from), Unbounded)).take_while(|(key, _)| *key <= reach);
-        let behind: Vec<(u64, Place)> = rest.take(more).copied().collect();
-        // At the end it begins anew behind the front.
-        *looked = behind.last().copied().filter(|_| behind.len() == more);
-        some.extend(behind.into_iter().map(|(_, place)| place));
-        some
+    /// See [`PriorityClass::rescore_candidates`].
+    fn rescore_candidates(&mut self, head: EntryId, head_len: usize, window_len: usize, key_span: u64) -> Vec<EntryId> {
+        let Self { entries, rescore_cursor, .. } = self;
+        // If `head` is not first, aging promoted it and the order is irrelevant.
+        let Some(first) = entries.first().copied().filter(|(_, entry_id)| *entry_id == head) else { return Vec::new() };
+        let mut candidates: Vec<EntryId> = entries.iter().take(head_len).map(|(_, entry_id)| *entry_id).collect();
+        let Some(last) = entries.iter().nth(head_len - 1).copied() else { return candidates };
+        // Resume at the cursor and stop at entries too far back to reach the head.
+        let (from, max_key) = (rescore_cursor.map_or(last, |rescore_cursor| last.max(rescore_cursor)), first.0.saturating_add(key_span));
+        let rest = entries.range((Excluded(from), Unbounded)).take_while(|(key, _)| *key <= max_key);
+        let window: Vec<(u64, EntryId)> = rest.take(window_len).copied().collect();
+        // Wrap around after a partial window.
+        *rescore_cursor = window.last().copied().filter(|_| window.len() == window_len);
+        candidates.extend(window.into_iter().map(|(_, entry_id)| entry_id));
+        candidates
     }
 }
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Lane {
-    tenants: HashMap<Arc<str>, Tenant>,
-    /// Tenants with somebody to take, the next one first.
-    turns: BTreeSet<(u64, Arc<str>)>,
-    /// Tenants without, whose account is ahead of `account`.
-    debtors: BTreeSet<(u64, Arc<str>)>,
-    /// The smallest account among those that waited at the last turn.
-    account: u64,
-    waiting: usize,
+pub(super) struct PriorityClass {
+    tenants: HashMap<Arc<str>, TenantQueue>,
+    /// Tenants with a dispatchable request, by virtual time.
+    ready: BTreeSet<(u64, Arc<str>)>,
+    /// Tenants without requests whose virtual time is ahead of the class's.
+    idle: BTreeSet<(u64, Arc<str>)>,
+    /// The lowest virtual time among ready tenants at the last dispatch.
+    virtual_time: u64,
+    num_queued: usize,
     tokens: u64,
-    /// Weights of the tenants that wait.
-    weights: u64,
+    /// The sum over backlogged tenants.
+    total_weight: u64,
 }
 
-impl Lane {
+impl PriorityClass {
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting == 0
+        self.num_queued == 0
     }
 
-    /// Tokens of all that wait here.
+    /// Returns the total cost of all queued requests.
     pub(super) fn tokens(&self) -> u64 {
         self.tokens
     }
 
-    /// Tokens that go before a request that comes now, with every tenant having its part.
-    pub(super) fn tokens_before(&self, claim: &Claim) -> u64 {
-        let own = self.tenants.get(&claim.tenant).filter(|tenant| tenant.waits());
-        let own_tokens = own.map_or(0, |tenant| tenant.tokens);
-        let weight = u64::from(claim.weight.max(1));
-        let weights = if own.is_some() { self.weights } else { self.weights + weight };
-        let others = (own_tokens + claim.cost_tokens).saturating_mul(weights - weight) / weight;
-        (own_tokens + others).min(self.tokens)
+    /// Estimates the tokens dispatched before a new request if every tenant uses its share.
+    pub(super) fn tokens_ahead(&self, attrs: &QueueAttributes) -> u64 {
+        let backlog = self.tenants.get(&attrs.tenant).filter(|tenant| tenant.is_backlogged());
+        let tenant_tokens = backlog.map_or(0, |tenant| tenant.tokens);
+        let weight = u64::from(attrs.weight.max(1));
+        let total_weight = if backlog.is_some() { self.total_weight } else { self.total_weight + weight };
+        let other_tokens = (tenant_tokens + attrs.cost_tokens).saturating_mul(total_weight - weight) / weight;
+        (tenant_tokens + other_tokens).min(self.tokens)
     }
 
-    /// Whose turn it is.
-    pub(super) fn next(&self) -> Option<Place> {
-        let (_, tenant) = self.turns.first()?;
-        self.tenants.get(tenant)?.order.first().map(|(_, place)| *place)
+    pub(super) fn peek(&self) -> Option<EntryId> {
+        let (_, tenant) = self.ready.first()?;
+        self.tenants.get(tenant)?.entries.first().map(|(_, entry_id)| *entry_id)
     }
 
-    /// Who would be served last.
-    pub(super) fn last(&self) -> Option<Place> {
-        let (_, tenant) = self.turns.last()?;
-        self.last_of(tenant)
+    /// Returns the last request of the tenant with the highest virtual time.
+    pub(super) fn last(&self) -> Option<EntryId> {
+        let (_, tenant) = self.ready.last()?;
+        self.last_of_tenant(tenant)
     }
 
-    /// The last of one tenant.
-    pub(super) fn last_of(&self, tenant: &Arc<str>) -> Option<Place> {
-        self.tenants.get(tenant)?.order.last().map(|(_, place)| *place)
+    pub(super) fn last_of_tenant(&self, tenant: &Arc<str>) -> Option<EntryId> {
+        self.tenants.get(tenant)?.entries.last().map(|(_, entry_id)| *entry_id)
     }
 
-    pub(super) fn insert(&mut self, claim: &Claim, key: u64, place: Place) {
-        let (account, name) = (self.account, claim.tenant.clone());
+    pub(super) fn insert(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
+        let (virtual_time, name) = (self.virtual_time, attrs.tenant.clone());
         let tenant = self.tenants.entry(name.clone()).or_default();
-        if tenant.waits() {
-            self.weights -= u64::from(tenant.weight);
+        if tenant.is_backlogged() {
+            self.total_weight -= u64::from(tenant.weight);
         } else {
-            self.debtors.remove(&(tenant.account, name.clone()));
-            tenant.account = tenant.account.max(account);
+            self.idle.remove(&(tenant.virtual_time, name.clone()));
+            tenant.virtual_time = tenant.virtual_time.max(virtual_time);
         }
-        tenant.weight = claim.weight.max(1);
-        self.weights += u64::from(tenant.weight);
-        tenant.order.insert((key, place));
-        tenant.tokens += claim.cost_tokens;
-        if tenant.may_be_taken() {
-            self.turns.insert((tenant.account, name));
+        tenant.weight = attrs.weight.max(1);
+        self.total_weight += u64::from(tenant.weight);
+        tenant.entries.insert((key, entry_id));
+        tenant.tokens += attrs.cost_tokens;
+        if tenant.is_ready() {
+            self.ready.insert((tenant.virtual_time, name));
         }
-        self.tokens += claim.cost_tokens;
-        self.waiting += 1;
+        self.tokens += attrs.cost_tokens;
+        self.num_queued += 1;
     }
 
-    /// One of this tenant has its turn, which costs so many tokens.
-    pub(super) fn charge(&mut self, claim: &Claim, tokens: u64) {
-        let Some(tenant) = self.tenants.get_mut(&claim.tenant) else { return };
-        // Of the one whose turn it is; an overdue request may be another's.
-        let present = self.turns.first().map_or(tenant.account, |(account, _)| *account);
-        self.account = self.account.max(present);
-        let listed = self.turns.remove(&(tenant.account, claim.tenant.clone()));
-        tenant.account += tokens.max(1).saturating_mul(FINE) / u64::from(tenant.weight.max(1));
-        if listed {
-            self.turns.insert((tenant.account, claim.tenant.clone()));
+    /// Advances the tenant's virtual time by `tokens / weight`.
+    pub(super) fn charge(&mut self, attrs: &QueueAttributes, tokens: u64) {
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
+        // Use the first ready tenant's time, because aging may have promoted a different tenant.
+        let min_time = self.ready.first().map_or(tenant.virtual_time, |(virtual_time, _)| *virtual_time);
+        self.virtual_time = self.virtual_time.max(min_time);
+        let was_ready = self.ready.remove(&(tenant.virtual_time, attrs.tenant.clone()));
+        tenant.virtual_time += tokens.max(1).saturating_mul(VIRTUAL_TIME_SCALE) / u64::from(tenant.weight.max(1));
+        if was_ready {
+            self.ready.insert((tenant.virtual_time, attrs.tenant.clone()));
         }
-        while let Some((owed, _)) = self.debtors.first()
-            && (*owed <= self.account || self.debtors.len() > DEBTORS_MAX)
+        while let Some((idle_time, _)) = self.idle.first()
+            && (*idle_time <= self.virtual_time || self.idle.len() > MAX_IDLE_TENANTS)
         {
-            if let Some((_, name)) = self.debtors.pop_first() {
+            if let Some((_, name)) = self.idle.pop_first() {
                 self.tenants.remove(&name);
             }
         }
     }
 
-    pub(super) fn remove(&mut self, claim: &Claim, key: u64, place: Place, parked: bool) {
-        let Some(tenant) = self.tenants.get_mut(&claim.tenant) else { return };
+    pub(super) fn remove(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId, parked: bool) {
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
         if parked {
-            tenant.parked -= 1;
+            tenant.num_parked -= 1;
         } else {
-            tenant.order.remove(&(key, place));
+            tenant.entries.remove(&(key, entry_id));
         }
-        tenant.tokens -= claim.cost_tokens;
-        self.tokens -= claim.cost_tokens;
-        self.waiting -= 1;
-        let listed = (tenant.account, claim.tenant.clone());
-        if tenant.order.is_empty() {
-            self.turns.remove(&listed);
+        tenant.tokens -= attrs.cost_tokens;
+        self.tokens -= attrs.cost_tokens;
+        self.num_queued -= 1;
+        let tenant_key = (tenant.virtual_time, attrs.tenant.clone());
+        if tenant.entries.is_empty() {
+            self.ready.remove(&tenant_key);
         }
-        if !tenant.waits() {
-            self.weights -= u64::from(tenant.weight);
-            if tenant.account > self.account {
-                tenant.aside = false;
-                self.debtors.insert(listed);
+        if !tenant.is_backlogged() {
+            self.total_weight -= u64::from(tenant.weight);
+            if tenant.virtual_time > self.virtual_time {
+                tenant.suspended = false;
+                self.idle.insert(tenant_key);
             } else {
-                self.tenants.remove(&claim.tenant);
+                self.tenants.remove(&attrs.tenant);
             }
         }
     }
 
-    /// Whom of a tenant to look at again before a turn that would be this one's: `front` of those next in line, and `more` of those
-    /// behind them whose key is at most so far from the first one's, in rotation. Each tenant has a rotation of its own.
-    pub(super) fn looks(
+    /// Returns the tenant's first `head_len` entries and a rotating window of `window_len` more
+    /// whose keys are within `key_span` of the first.
+    pub(super) fn rescore_candidates(
         &mut self,
         tenant: &Arc<str>,
-        turn: Place,
-        front: usize, more: usize,
-        span: u64,
-    ) -> Vec<Place> {
-        self.tenants.get_mut(tenant).map(|tenant| tenant.looks(turn, front, more, span)).unwrap_or_default()
+        head: EntryId,
+        head_len: usize, window_len: usize,
+        key_span: u64,
+    ) -> Vec<EntryId> {
+        self.tenants.get_mut(tenant).map(|tenant| tenant.rescore_candidates(head, head_len, window_len, key_span)).unwrap_or_default()
     }
 
-    /// One that waits and is not passed over has another key now.
-    pub(super) fn rekey(&mut self, claim: &Claim, before: u64, now: u64, place: Place) {
-        if let Some(tenant) = self.tenants.get_mut(&claim.tenant)
-            && tenant.order.remove(&(before, place))
+    /// Changes the sort key of an unparked entry.
+    pub(super) fn rekey(&mut self, attrs: &QueueAttributes, old_key: u64, new_key: u64, entry_id: EntryId) {
+        if let Some(tenant) = self.tenants.get_mut(&attrs.tenant)
+            && tenant.entries.remove(&(old_key, entry_id))
         {
-            tenant.order.insert((now, place));
+            tenant.entries.insert((new_key, entry_id));
         }
     }
 
-    pub(super) fn park(&mut self, claim: &Claim, key: u64, place: Place) {
-        let Some(tenant) = self.tenants.get_mut(&claim.tenant) else { return };
-        tenant.order.remove(&(key, place));
-        tenant.parked += 1;
-        if tenant.order.is_empty() {
-            self.turns.remove(&(tenant.account, claim.tenant.clone()));
+    pub(super) fn park(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
+        tenant.entries.remove(&(key, entry_id));
+        tenant.num_parked += 1;
+        if tenant.entries.is_empty() {
+            self.ready.remove(&(tenant.virtual_time, attrs.tenant.clone()));
         }
     }
 
-    pub(super) fn unpark(&mut self, claim: &Claim, key: u64, place: Place) {
-        let Some(tenant) = self.tenants.get_mut(&claim.tenant) else { return };
-        tenant.order.insert((key, place));
-        tenant.parked -= 1;
-        if tenant.may_be_taken() {
-            self.turns.insert((tenant.account, claim.tenant.clone()));
+    pub(super) fn unpark(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
+        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else { return };
+        tenant.entries.insert((key, entry_id));
+        tenant.num_parked -= 1;
+        if tenant.is_ready() {
+            self.ready.insert((tenant.virtual_time, attrs.tenant.clone()));
         }
     }
 
-    /// A tenant is passed over with all it has, or (false) has turns again.
-    pub(super) fn set_aside(&mut self, name: &Arc<str>, aside: bool) {
+    pub(super) fn set_suspended(&mut self, name: &Arc<str>, suspended: bool) {
         let Some(tenant) = self.tenants.get_mut(name) else { return };
-        tenant.aside = aside;
-        let listed = (tenant.account, name.clone());
-        if tenant.may_be_taken() {
-            self.turns.insert(listed);
+        tenant.suspended = suspended;
+        let tenant_key = (tenant.virtual_time, name.clone());
+        if tenant.is_ready() {
+            self.ready.insert(tenant_key);
         } else {
-            self.turns.remove(&listed);
+            self.ready.remove(&tenant_key);
         }
     }
 }

@@ -1,90 +1,92 @@
-//! Whether there is a place for one more, and who has to make way for it.
+//! Load shedding for a full queue.
 //!
-//! Called by [`super::Queue`] for each request that comes. Free places are for all; when there is none, the last of the lowest class
-//! makes way for a higher one, and the last of the tenant that holds most, by its weight, for one that holds less. Pure.
+//! A new request displaces the last request of the lowest class if it has higher priority.
+//! Otherwise it may displace the last request of the tenant with the most entries per unit of
+//! weight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Claim;
-use super::Place;
-use super::Queue;
-use super::Reason;
+use super::QueueAttributes;
+use super::EntryId;
+use super::FairQueue;
+use super::ShedReason;
 
-/// What one tenant holds in all classes.
+/// One tenant's queue occupancy across all classes.
 #[derive(Debug, Default)]
-pub(super) struct Holding {
-    /// Places by class.
+pub(super) struct TenantUsage {
+    /// Entries per priority class.
     classes: BTreeMap<i32, usize>,
-    pub(super) places: usize,
+    pub(super) num_queued: usize,
     weight: u32,
 }
 
-impl Holding {
-    /// Places for its weight; the largest has least right to more.
-    fn size(&self) -> u64 {
-        self.places as u64 * 1_000 / u64::from(self.weight.max(1))
+impl TenantUsage {
+    /// Entries per unit of weight, in thousandths.
+    fn weighted_usage(&self) -> u64 {
+        self.num_queued as u64 * 1_000 / u64::from(self.weight.max(1))
     }
 }
 
-impl<T> Queue<T> {
-    /// Whether there is a place: free, or another's that has less right to it.
-    pub(super) fn make_way(&self, claim: &Claim) -> Result<Option<Place>, Reason> {
-        if claim.begun {
+impl<T> FairQueue<T> {
+    /// Returns the entry to displace, `None` if the request fits, or the reason to reject it.
+    pub(super) fn select_victim(&self, attrs: &QueueAttributes) -> Result<Option<EntryId>, ShedReason> {
+        if attrs.is_failover {
             return Ok(None);
         }
-        let own = self.tenants.get(&claim.tenant);
-        let mine = own.map_or(0, |holding| holding.places);
-        if !claim.tenant.is_empty() && mine >= self.config.tenant_places {
-            return Err(Reason::TenantShare);
+        let usage = self.tenants.get(&attrs.tenant);
+        let tenant_queued = usage.map_or(0, |usage| usage.num_queued);
+        if !attrs.tenant.is_empty() && tenant_queued >= self.config.tenant_capacity {
+            return Err(ShedReason::TenantShare);
         }
-        if self.entries.len() < self.config.places {
+        if self.entries.len() < self.config.capacity {
             return Ok(None);
         }
-        if let Some((class, lane)) = self.lanes.last_key_value()
-            && *class > claim.priority
+        if let Some((priority, class)) = self.classes.last_key_value()
+            && *priority > attrs.priority
         {
-            return lane.last().map(Some).ok_or(Reason::Full);
+            return class.last().map(Some).ok_or(ShedReason::Full);
         }
-        let Some((size, largest)) = self.sizes.last() else { return Err(Reason::Full) };
-        let grown = (mine as u64 + 1) * 1_000 / u64::from(claim.weight.max(1));
-        if *largest != claim.tenant && *size > grown {
-            return self.last_of(largest, claim.priority).map(Some).ok_or(Reason::Full);
+        let Some((weighted_usage, largest)) = self.tenants_by_usage.last() else { return Err(ShedReason::Full) };
+        let new_usage = (tenant_queued as u64 + 1) * 1_000 / u64::from(attrs.weight.max(1));
+        if *largest != attrs.tenant && *weighted_usage > new_usage {
+            return self.tenant_victim(largest, attrs.priority).map(Some).ok_or(ShedReason::Full);
         }
-        Err(if self.tenants.len() > 1 && *largest == claim.tenant { Reason::TenantShare } else { Reason::Full })
+        Err(if self.tenants.len() > 1 && *largest == attrs.tenant { ShedReason::TenantShare } else { ShedReason::Full })
     }
 
-    /// The last of a tenant in its lowest class, if that class is not above `priority`.
-    fn last_of(&self, tenant: &Arc<str>, priority: i32) -> Option<Place> {
-        let class = *self.tenants.get(tenant)?.classes.last_key_value()?.0;
-        if class < priority {
+    /// Returns the last request in the tenant's lowest class, unless that class outranks
+    /// `priority`.
+    fn tenant_victim(&self, tenant: &Arc<str>, priority: i32) -> Option<EntryId> {
+        let lowest_priority = *self.tenants.get(tenant)?.classes.last_key_value()?.0;
+        if lowest_priority < priority {
             return None;
         }
-        self.lanes.get(&class)?.last_of(tenant)
+        self.classes.get(&lowest_priority)?.last_of_tenant(tenant)
     }
 
-    /// Keeps what each tenant holds. Those that had begun are not counted: they were let in before.
-    pub(super) fn count(&mut self, claim: &Claim, comes: bool) {
-        if claim.begun {
+    /// Failovers do not count, because they were admitted before.
+    pub(super) fn update_usage(&mut self, attrs: &QueueAttributes, is_insert: bool) {
+        if attrs.is_failover {
             return;
         }
-        let holding = self.tenants.entry(claim.tenant.clone()).or_default();
-        self.sizes.remove(&(holding.size(), claim.tenant.clone()));
-        holding.weight = claim.weight;
-        let of_class = holding.classes.entry(claim.priority).or_default();
-        if comes {
-            (*of_class, holding.places) = (*of_class + 1, holding.places + 1);
+        let usage = self.tenants.entry(attrs.tenant.clone()).or_default();
+        self.tenants_by_usage.remove(&(usage.weighted_usage(), attrs.tenant.clone()));
+        usage.weight = attrs.weight;
+        let class_count = usage.classes.entry(attrs.priority).or_default();
+        if is_insert {
+            (*class_count, usage.num_queued) = (*class_count + 1, usage.num_queued + 1);
         } else {
-            (*of_class, holding.places) = (of_class.saturating_sub(1), holding.places.saturating_sub(1));
+            (*class_count, usage.num_queued) = (class_count.saturating_sub(1), usage.num_queued.saturating_sub(1));
         }
-        if *of_class == 0 {
-            holding.classes.remove(&claim.priority);
+        if *class_count == 0 {
+            usage.classes.remove(&attrs.priority);
         }
-        if holding.places == 0 {
-            self.tenants.remove(&claim.tenant);
+        if usage.num_queued == 0 {
+            self.tenants.remove(&attrs.tenant);
         } else {
-            let size = holding.size();
-            self.sizes.insert((size, claim.tenant.clone()));
+            let weighted_usage = usage.weighted_usage();
+            self.tenants_by_usage.insert((weighted_usage, attrs.tenant.clone()));
         }
     }
 }

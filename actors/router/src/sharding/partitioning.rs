@@ -1,83 +1,83 @@
-//! Over how many router nodes the decisions about one model are spread.
+//! Scales a model's partition count with its request rate.
 //!
-//! Called by each router shard once in [`WINDOW`] with what it decided meanwhile. A shard that decides more than it should
-//! wishes for twice as many parts; what is in force is the highest wish of all live shards, so that one hot shard is enough to
-//! split, and all must be calm to merge. Calm is a quarter of the bound: two parts that merge stay below half of it, and
-//! nothing swings. A part is found by the prompt's first block or its session ([`super::rendezvous`]), so what belongs together
-//! stays together. Pure.
+//! Each shard publishes a desired count and the maximum applies, so one hot shard can split but all
+//! must agree to merge. A shard doubles the count above the rate limit and halves it after staying
+//! below a quarter of the limit. Merged partitions thus stay below half the limit, which prevents
+//! oscillation.
 
 use std::time::Duration;
 
-/// How long decisions are counted before they are looked at.
+/// The window over which the request rate is measured.
 pub const WINDOW: Duration = Duration::from_secs(1);
 
-/// Parts of one model at most.
-pub const PARTS_MAX: u32 = 64;
+/// The maximum number of partitions per model.
+pub const MAX_PARTITIONS: u32 = 64;
 
-/// When a shard wishes for more parts, or for fewer.
+/// Thresholds for splitting and merging partitions.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct SpreadRule {
-    /// Decisions in a second for one model that one shard should make at most.
-    pub per_second: f64,
-    /// How long all must be calm before parts are merged. No setting: merging early or late costs little.
-    pub calm: Duration,
+pub struct PartitionConfig {
+    /// Requests per second, per model and shard, above which partitions split.
+    pub max_rate: f64,
+    /// How long the rate must stay low before partitions merge.
+    pub merge_delay: Duration,
 }
 
-impl Default for SpreadRule {
-    /// 4,000 in a second, about half of what one lock gives away; merged after half a minute.
+impl Default for PartitionConfig {
+    /// 4,000 requests/s is about half of one shard's throughput.
     fn default() -> Self {
-        Self { per_second: 4_000.0, calm: Duration::from_secs(30) }
+        Self { max_rate: 4_000.0, merge_delay: Duration::from_secs(30) }
     }
 }
 
-/// One shard's view of one model. See the module.
+/// Computes one shard's desired partition count for one model.
 #[derive(Debug, Default)]
-pub struct Spread {
-    since: Option<Duration>,
-    decided: u64,
-    wish: Option<u32>,
-    calm_since: Option<Duration>,
+pub struct PartitionScaler {
+    window_start: Option<Duration>,
+    num_requests: u64,
+    desired: Option<u32>,
+    low_rate_since: Option<Duration>,
 }
 
-impl Spread {
-    /// One more decision was made.
-    pub fn decided(&mut self) {
-        self.decided += 1;
+impl PartitionScaler {
+    /// Counts a request in the current window.
+    pub fn record_request(&mut self) {
+        self.num_requests += 1;
     }
 
-    /// How many parts this shard wishes for, a power of two. `parts` are in force, `routers` are there to have them.
-    pub fn look(&mut self, rule: SpreadRule, parts: u32, routers: usize, now: Duration) -> u32 {
-        let since = *self.since.get_or_insert(now);
-        let passed = now.saturating_sub(since);
-        if passed < WINDOW {
-            return self.wish.unwrap_or(1);
+    /// Returns the desired partition count, a power of two, given the current partition and router
+    /// counts.
+    pub fn update(&mut self, config: PartitionConfig, partitions: u32, routers: usize, now: Duration) -> u32 {
+        let window_start = *self.window_start.get_or_insert(now);
+        let elapsed = now.saturating_sub(window_start);
+        if elapsed < WINDOW {
+            return self.desired.unwrap_or(1);
         }
-        let rate = self.decided as f64 / passed.as_secs_f64();
-        (self.since, self.decided) = (Some(now), 0);
-        let (parts, before) = (parts.max(1), self.wish.unwrap_or(1));
-        let busy = rate * 4.0 >= rule.per_second;
-        let calm_since = *self.calm_since.get_or_insert(now);
-        let wish = if rate > rule.per_second {
-            parts.saturating_mul(2).min(parts_for(routers).max(parts))
+        let rate = self.num_requests as f64 / elapsed.as_secs_f64();
+        (self.window_start, self.num_requests) = (Some(now), 0);
+        let (partitions, previous) = (partitions.max(1), self.desired.unwrap_or(1));
+        let busy = rate * 4.0 >= config.max_rate;
+        let low_rate_since = *self.low_rate_since.get_or_insert(now);
+        let desired = if rate > config.max_rate {
+            partitions.saturating_mul(2).min(max_useful_partitions(routers).max(partitions))
         } else if busy {
-            parts
-        } else if now.saturating_sub(calm_since) >= rule.calm {
-            self.calm_since = None;
-            parts / 2
+            partitions
+        } else if now.saturating_sub(low_rate_since) >= config.merge_delay {
+            self.low_rate_since = None;
+            partitions / 2
         } else {
-            // Those who wished for more say when they are too many.
-            before.min(parts)
+            // Do not adopt a higher count from other shards; they decide when to lower it.
+            previous.min(partitions)
         };
         if busy {
-            self.calm_since = None;
+            self.low_rate_since = None;
         }
-        *self.wish.insert(wish.max(1))
+        *self.desired.insert(desired.max(1))
     }
 }
 
-/// As many parts as are of use with so many routers: each has one of them, or two.
-fn parts_for(routers: usize) -> u32 {
-    u32::try_from(routers).unwrap_or(u32::MAX).clamp(1, PARTS_MAX).next_power_of_two().min(PARTS_MAX)
+/// Allows one or two partitions per router.
+fn max_useful_partitions(routers: usize) -> u32 {
+    u32::try_from(routers).unwrap_or(u32::MAX).clamp(1, MAX_PARTITIONS).next_power_of_two().min(MAX_PARTITIONS)
 }
 
 #[cfg(test)]
@@ -86,82 +86,80 @@ mod tests {
 
     use super::*;
 
-    const RULE: SpreadRule = SpreadRule { per_second: 100.0, calm: Duration::from_secs(5) };
+    const CONFIG: PartitionConfig = PartitionConfig { max_rate: 100.0, merge_delay: Duration::from_secs(5) };
 
-    /// Shards that share a load by the parts in force: parts after each second, with who decides in which part.
-    struct World {
-        shards: Vec<Spread>,
-        wishes: Vec<u32>,
+    struct Harness {
+        shards: Vec<PartitionScaler>,
+        desired_counts: Vec<u32>,
         second: u64,
     }
 
-    impl World {
+    impl Harness {
         fn new(shards: usize) -> Self {
-            let mut shards: Vec<Spread> = std::iter::repeat_with(Spread::default).take(shards).collect();
+            let mut shards: Vec<PartitionScaler> = std::iter::repeat_with(PartitionScaler::default).take(shards).collect();
             for shard in &mut shards {
-                assert_eq!(shard.look(RULE, 1, 1, Duration::ZERO), 1);
+                assert_eq!(shard.update(CONFIG, 1, 1, Duration::ZERO), 1);
             }
-            Self { wishes: vec![1; shards.len()], shards, second: 0 }
+            Self { desired_counts: vec![1; shards.len()], shards, second: 0 }
         }
 
-        fn parts(&self) -> u32 {
-            self.wishes.iter().copied().max().unwrap_or(1)
+        fn partitions(&self) -> u32 {
+            self.desired_counts.iter().copied().max().unwrap_or(1)
         }
 
-        /// One second of so many decisions, spread evenly over the parts.
-        fn pass(&mut self, decisions: u64) -> u32 {
-            let (parts, routers) = (self.parts(), self.shards.len());
-            for at in 0..decisions {
-                let part = at % u64::from(parts);
-                self.shards[part as usize % routers].decided();
+        /// Spreads one second of requests evenly and returns the new partition count.
+        fn run_second(&mut self, decisions: u64) -> u32 {
+            let (partitions, routers) = (self.partitions(), self.shards.len());
+            for index in 0..decisions {
+                let partition = index % u64::from(partitions);
+                self.shards[partition as usize % routers].record_request();
             }
             self.second += 1;
             let now = Duration::from_secs(self.second);
-            for (shard, wish) in self.shards.iter_mut().zip(&mut self.wishes) {
-                *wish = shard.look(RULE, parts, routers, now);
+            for (shard, desired) in self.shards.iter_mut().zip(&mut self.desired_counts) {
+                *desired = shard.update(CONFIG, partitions, routers, now);
             }
-            self.parts()
+            self.partitions()
         }
     }
 
     #[test]
-    fn a_hot_model_is_split_and_a_calm_one_is_merged_after_a_while() {
-        let mut world = World::new(4);
-        assert_eq!(world.pass(90), 1);
-        assert_eq!([world.pass(350), world.pass(350), world.pass(350)], [2, 4, 4]);
-        // Far less than before and still too much to merge.
-        assert!((0..20).all(|_| world.pass(120) == 4));
-        let after: Vec<u32> = (0..14).map(|_| world.pass(20)).collect();
+    fn splits_under_load_and_merges_after_delay() {
+        let mut harness = Harness::new(4);
+        assert_eq!(harness.run_second(90), 1);
+        assert_eq!([harness.run_second(350), harness.run_second(350), harness.run_second(350)], [2, 4, 4]);
+        // The rate drops but stays above the merge threshold.
+        assert!((0..20).all(|_| harness.run_second(120) == 4));
+        let after: Vec<u32> = (0..14).map(|_| harness.run_second(20)).collect();
         assert_eq!((after[0], after[4], after[13]), (4, 4, 1), "{after:?}");
     }
 
     #[test]
-    fn there_are_no_more_parts_than_routers_can_have() {
-        let mut world = World::new(1);
-        assert!((0..10).all(|_| world.pass(100_000) == 1));
-        let mut world = World::new(3);
-        let parts = (0..10).map(|_| world.pass(100_000)).max();
-        assert_eq!(parts, Some(4));
+    fn partition_count_is_bounded_by_router_count() {
+        let mut harness = Harness::new(1);
+        assert!((0..10).all(|_| harness.run_second(100_000) == 1));
+        let mut harness = Harness::new(3);
+        let partitions = (0..10).map(|_| harness.run_second(100_000)).max();
+        assert_eq!(partitions, Some(4));
     }
 
     #[test]
-    fn a_shard_that_begins_does_not_undo_what_others_wish() {
-        let mut world = World::new(2);
-        world.pass(150);
-        assert_eq!(world.pass(150), 2);
-        world.shards[1] = Spread::default();
-        assert!((0..20).all(|_| world.pass(150) == 2));
+    fn restarted_shard_does_not_reduce_partition_count() {
+        let mut harness = Harness::new(2);
+        harness.run_second(150);
+        assert_eq!(harness.run_second(150), 2);
+        harness.shards[1] = PartitionScaler::default();
+        assert!((0..20).all(|_| harness.run_second(150) == 2));
     }
 
     proptest! {
-        /// A load that stays within a narrow band never makes the number of parts swing.
         #[test]
-        fn a_steady_load_settles(load in 0u64..2_000, wobble in prop::collection::vec(0u64..10, 120), shards in 1usize..6) {
-            let mut world = World::new(shards);
-            let parts: Vec<u32> = wobble.iter().map(|more| world.pass(load + load * more / 100)).collect();
-            let turns = parts.windows(2).filter(|pair| pair[0] > pair[1]).count();
-            prop_assert!(turns == 0, "{parts:?}");
-            prop_assert!(parts.iter().all(|parts| parts.is_power_of_two() && *parts <= PARTS_MAX));
+        fn steady_load_does_not_oscillate(load in 0u64..2_000, jitter in prop::collection::vec(0u64..10, 120), shards in 1usize..6) {
+            let mut harness = Harness::new(shards);
+            let partitions: Vec<u32> = jitter.iter().map(|percent| harness.run_second(load + load * percent / 100)).collect();
+            let merges = partitions.windows(2).filter(|pair| pair[0] > pair[1]).count();
+            prop_assert!(merges == 0, "{partitions:?}");
+            prop_assert!(partitions.iter().all(|partitions| partitions.is_power_of_two() && *partitions <= MAX_PARTITIONS));
         }
     }
 }

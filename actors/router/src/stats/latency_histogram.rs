@@ -1,63 +1,63 @@
-//! How long things took: counts in buckets that grow by a fifth, so that sums over routers and differences over time are exact
-//! and a quantile is right to a tenth.
+//! A log-scale latency histogram from 0.25 ms to about 30 minutes.
 //!
-//! Pure. Bounds: [`BUCKETS`] counts, from a quarter of a millisecond to half an hour.
+//! Buckets grow by a factor of 2^(1/4), so quantiles are accurate to 10%. Merging and subtracting
+//! histograms is exact.
 
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Buckets; the last one takes everything above.
-pub const BUCKETS: usize = 92;
+/// The number of buckets. The last one is unbounded.
+pub const NUM_BUCKETS: usize = 92;
 
 /// Upper edge of the first bucket, milliseconds.
-const FIRST_MS: f64 = 0.25;
+const FIRST_BUCKET_MS: f64 = 0.25;
 
-/// Buckets in which the time doubles.
-const PER_DOUBLING: f64 = 4.0;
+const BUCKETS_PER_DOUBLING: f64 = 4.0;
 
-/// See the module. Counts from the shortest on; those that are missing are zeros.
+/// Bucket counts in ascending latency order. Trailing zeros may be omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Times(Vec<u64>);
+pub struct LatencyHistogram(Vec<u64>);
 
-impl Times {
-    /// Counts one time, milliseconds; one that is not a number counts nowhere.
-    pub fn add(&mut self, ms: f64) {
+impl LatencyHistogram {
+    /// Records a latency in milliseconds. Negative and non-finite values are ignored.
+    pub fn record(&mut self, ms: f64) {
         if !ms.is_finite() || ms < 0.0 {
             return;
         }
-        let place = ((ms / FIRST_MS).max(1.0).log2() * PER_DOUBLING).ceil();
-        // Between 0 and a few hundred, so whole.
-        let place = (place as usize).min(BUCKETS - 1);
-        if self.0.len() <= place {
-            self.0.resize(place + 1, 0);
+        let bucket = ((ms / FIRST_BUCKET_MS).max(1.0).log2() * BUCKETS_PER_DOUBLING).ceil();
+        // The value is a small non-negative integer, so the cast is exact.
+        let bucket = (bucket as usize).min(NUM_BUCKETS - 1);
+        if self.0.len() <= bucket {
+            self.0.resize(bucket + 1, 0);
         }
-        self.0[place] += 1;
+        self.0[bucket] += 1;
     }
 
-    /// Adds all that another one counted.
+    /// Adds the counts of `other`.
     pub fn merge(&mut self, other: &Self) {
-        if self.0.len() < other.0.len().min(BUCKETS) {
-            self.0.resize(other.0.len().min(BUCKETS), 0);
+        if self.0.len() < other.0.len().min(NUM_BUCKETS) {
+            self.0.resize(other.0.len().min(NUM_BUCKETS), 0);
         }
-        for (own, more) in self.0.iter_mut().zip(&other.0) {
-            *own = own.saturating_add(*more);
+        for (count, other_count) in self.0.iter_mut().zip(&other.0) {
+            *count = count.saturating_add(*other_count);
         }
     }
 
-    /// What was counted since an earlier state of the same one.
+    /// Returns the samples recorded since the snapshot `before`.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let before = before.0.iter().copied().chain(std::iter::repeat(0));
         Self(self.0.iter().zip(before).map(|(now, before)| now.saturating_sub(before)).collect())
     }
 
-    /// How many were counted.
+    /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The time, milliseconds, below which the share `quantile` (0 to 1) of them lies; `None` when there is none.
+    /// Returns the latency in milliseconds at `quantile` (0 to 1), or `None` if there are no
+    /// samples.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<f64> {
         let count = self.count();
@@ -65,14 +65,14 @@ impl Times {
             return None;
         }
         let rank = (count as f64 * quantile.clamp(0.0, 1.0)).ceil().max(1.0);
-        let mut below = 0.0;
-        let place = self.0.iter().position(|count| {
-            below += *count as f64;
-            below >= rank
+        let mut cumulative = 0.0;
+        let bucket = self.0.iter().position(|count| {
+            cumulative += *count as f64;
+            cumulative >= rank
         })?;
-        // The middle of the bucket on its own scale.
-        let middle = if place == 0 { 0.0 } else { place as f64 - 0.5 };
-        Some(FIRST_MS * (middle / PER_DOUBLING).exp2())
+        // Use the bucket's geometric midpoint.
+        let middle = if bucket == 0 { 0.0 } else { bucket as f64 - 0.5 };
+        Some(FIRST_BUCKET_MS * (middle / BUCKETS_PER_DOUBLING).exp2())
     }
 }
 
@@ -83,40 +83,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_has_no_quantile_and_nonsense_counts_nowhere() {
-        let mut times = Times::default();
-        [f64::NAN, f64::INFINITY, -1.0].into_iter().for_each(|ms| times.add(ms));
-        assert_eq!((times.count(), times.quantile(0.5)), (0, None));
-        times.add(1e12);
-        assert!(times.quantile(0.99).is_some_and(|ms| ms > 1e6));
+    fn invalid_samples_are_ignored_and_large_ones_clamped() {
+        let mut histogram = LatencyHistogram::default();
+        [f64::NAN, f64::INFINITY, -1.0].into_iter().for_each(|ms| histogram.record(ms));
+        assert_eq!((histogram.count(), histogram.quantile(0.5)), (0, None));
+        histogram.record(1e12);
+        assert!(histogram.quantile(0.99).is_some_and(|ms| ms > 1e6));
     }
 
     proptest! {
         #[test]
-        fn a_quantile_is_right_to_a_tenth(all in proptest::collection::vec(0.3f64..1e6, 1..200), quantile in 0.0f64..1.0) {
-            let mut times = Times::default();
-            all.iter().for_each(|ms| times.add(*ms));
-            let mut sorted = all.clone();
+        fn quantile_error_is_within_ten_percent(samples in proptest::collection::vec(0.3f64..1e6, 1..200), quantile in 0.0f64..1.0) {
+            let mut histogram = LatencyHistogram::default();
+            samples.iter().for_each(|ms| histogram.record(*ms));
+            let mut sorted = samples.clone();
             sorted.sort_by(f64::total_cmp);
             let rank = (sorted.len() as f64 * quantile).ceil().max(1.0) as usize;
-            let (exact, told) = (sorted[rank - 1], times.quantile(quantile).expect("some"));
-            prop_assert!(told / exact < 1.1 && exact / told < 1.1, "{told} for {exact}");
+            let (exact, estimate) = (sorted[rank - 1], histogram.quantile(quantile).expect("not empty"));
+            prop_assert!(estimate / exact < 1.1 && exact / estimate < 1.1, "{estimate} for {exact}");
         }
 
         #[test]
-        fn a_difference_and_a_sum_are_what_was_counted_between(
+        fn since_and_merge_are_exact(
             first in proptest::collection::vec(0.0f64..1e5, 0..50),
-            then in proptest::collection::vec(0.0f64..1e5, 0..50),
+            second in proptest::collection::vec(0.0f64..1e5, 0..50),
         ) {
-            let (mut before, mut only) = (Times::default(), Times::default());
-            first.iter().for_each(|ms| before.add(*ms));
+            let (mut before, mut second_only) = (LatencyHistogram::default(), LatencyHistogram::default());
+            first.iter().for_each(|ms| before.record(*ms));
             let mut after = before.clone();
-            then.iter().for_each(|ms| { after.add(*ms); only.add(*ms); });
-            let between = after.since(&before);
-            prop_assert_eq!(between.count(), only.count());
-            prop_assert_eq!(between.quantile(0.7), only.quantile(0.7));
+            second.iter().for_each(|ms| { after.record(*ms); second_only.record(*ms); });
+            let delta = after.since(&before);
+            prop_assert_eq!(delta.count(), second_only.count());
+            prop_assert_eq!(delta.quantile(0.7), second_only.quantile(0.7));
             let mut sum = before.clone();
-            sum.merge(&only);
+            sum.merge(&second_only);
             prop_assert_eq!(sum.count(), after.count());
             prop_assert_eq!(sum.quantile(0.3), after.quantile(0.3));
         }

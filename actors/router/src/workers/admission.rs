@@ -1,29 +1,29 @@
-//! When a worker counts as taken.
+//! Admission thresholds that decide when a worker is saturated.
 //!
-//! Called by [`super::table`] whenever something about a worker changed. Two bounds: while some worker is below the first one, requests go out at once; when none is, they
-//! wait in the queue, where they are still ordered by right and bound to no worker. The second one is the worker's own: beyond
-//! it it would refuse, or keep the request waiting for KV blocks. Both are judged by the worker's report and by what was given to
-//! it since: live sequences pin blocks, prompts that wait or were sent will take theirs. Pure.
+//! Requests are routed immediately while any worker is below the soft thresholds. Otherwise they
+//! wait in the router's queue, where they are ordered fairly and not yet bound to a worker. The
+//! selected worker must also be within its hard limits, beyond which it would reject the request or
+//! stall it for KV blocks. Both checks use reported load plus unreported reservations.
 
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::table::Fleet;
+use super::table::WorkerTable;
 use super::table::Slot;
 
-/// See the module.
+/// Per-worker load limits above which requests queue at the router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Rooms {
-    /// Sequences handed to a worker ahead of a free place in its batch, in percent of the batch; at least one. They keep it
-    /// busy while the next one is on its way. No setting: a batch that is full has no use for more.
-    pub ahead_percent: u32,
-    /// Prompt tokens handed to a worker ahead, in steps of its engine; 0 for any number. A prompt of any length is
-    /// given to a worker that is below. Fewer than two leave it idle between steps; what is more is bound to it before it is known
-    /// what its cache will hold then.
+pub struct AdmissionThresholds {
+    /// Sequences allowed beyond a full batch, as a percentage of `max_num_seqs`; at least one. They
+    /// hide dispatch latency.
+    pub lookahead_percent: u32,
+    /// The maximum prefill backlog in engine steps; 0 is unlimited. A worker below it accepts a
+    /// prompt of any length. A value of 1 idles the engine between steps, while large values bind
+    /// requests on stale cache state.
     pub prefill_steps: u32,
-    /// KV blocks promised to requests on a worker, in percent of its pool; 0 for any number. Above 100 some requests wait there
-    /// for blocks of those before them, which keeps its pool full while the next one is on its way.
+    /// Reservable KV blocks as a percentage of the pool; 0 is unlimited. Values above 100 keep the
+    /// pool full by letting some requests wait on the worker.
     pub kv_percent: u32,
 }
 
@@ -33,100 +33,100 @@ pub const fn best_effort_limit(capacity: u32) -> u32 {
     capacity - capacity.div_ceil(4)
 }
 
-/// What a request needs of a worker.
+/// The worker resources that a request needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Need {
-    /// Sequences.
+pub struct ResourceDemand {
+    /// Sequence slots, one per choice.
     pub sequences: u32,
-    /// KV blocks of its prompt that the worker lacks; 0 for one that leaves the wait for blocks to the worker.
+    /// Uncached prompt blocks; 0 skips the KV check.
     pub blocks: u64,
 }
 
-/// Why a worker is given nothing now, or a request waits.
+/// Why a request has to wait or a worker is saturated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HeldBack {
-    /// Others wait already.
+pub enum QueueReason {
+    /// Other requests are already queued.
     #[default]
-    Turn,
-    /// Batches are full, with those ahead.
-    Batch,
-    /// Enough prompts are queued to keep it busy.
-    Prompts,
-    /// The KV blocks are held or promised.
-    Blocks,
-    /// No worker with room may have the request.
-    Elsewhere,
+    QueueNotEmpty,
+    /// The batch and its lookahead are full.
+    BatchFull,
+    /// The prefill backlog has reached its limit.
+    PrefillBacklog,
+    /// All KV blocks are pinned or reserved.
+    KvCacheFull,
+    /// No worker with capacity is eligible for the request.
+    NoEligibleWorker,
 }
 
-impl HeldBack {
-    /// As receipts say it: what is waited for.
+impl QueueReason {
+    /// Describes what the request waits for, as shown in decision records.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
-            Self::Turn => "its turn",
-            Self::Batch => "a place in a batch",
-            Self::Prompts => "queued prompts to be computed",
-            Self::Blocks => "KV blocks",
-            Self::Elsewhere => "a worker that may have it",
+            Self::QueueNotEmpty => "earlier requests",
+            Self::BatchFull => "a batch slot",
+            Self::PrefillBacklog => "the prefill backlog",
+            Self::KvCacheFull => "KV blocks",
+            Self::NoEligibleWorker => "an eligible worker",
         }
     }
 }
 
-impl Default for Rooms {
-    /// Three steps: the one under way, the next, and one that may turn out smaller than it looks. What is given later is given by
-    /// what the caches hold then.
+impl Default for AdmissionThresholds {
+    /// Three prefill steps cover the current step, the next, and one that may be smaller than
+    /// estimated.
     fn default() -> Self {
-        Self { ahead_percent: 25, prefill_steps: 3, kv_percent: 110 }
+        Self { lookahead_percent: 25, prefill_steps: 3, kv_percent: 110 }
     }
 }
 
-impl Rooms {
-    /// Whether a worker should be given one more request now, of however many answers.
+impl AdmissionThresholds {
+    /// Returns whether the worker is below all soft thresholds.
     #[must_use]
-    pub fn open(&self, fleet: &Fleet, slot: Slot, block_tokens: u32) -> bool {
-        self.held_back(fleet, slot, block_tokens).is_none()
+    pub fn has_capacity(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> bool {
+        self.saturation_reason(workers, slot, block_size).is_none()
     }
 
-    /// Why a worker should not be given one more request now.
+    /// Returns the first soft threshold that the worker has reached, if any.
     #[must_use]
-    pub fn held_back(&self, fleet: &Fleet, slot: Slot, block_tokens: u32) -> Option<HeldBack> {
-        let places = fleet.places[slot];
-        if places.sequences == 0 {
+    pub fn saturation_reason(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> Option<QueueReason> {
+        let limits = workers.limits[slot];
+        if limits.max_num_seqs == 0 {
             return None;
         }
-        let ahead = (places.sequences.saturating_mul(self.ahead_percent) / 100).max(1).min(places.waiting);
-        let tokens = u64::from(self.prefill_steps) * u64::from(places.step_tokens);
-        if fleet.in_flight(slot) >= places.sequences.saturating_add(ahead) {
-            Some(HeldBack::Batch)
-        } else if tokens > 0 && fleet.queued_tokens(slot) >= tokens {
-            Some(HeldBack::Prompts)
-        } else if self.blocks_left(fleet, slot, block_tokens) == 0 {
-            Some(HeldBack::Blocks)
+        let lookahead = (limits.max_num_seqs.saturating_mul(self.lookahead_percent) / 100).max(1).min(limits.max_waiting);
+        let max_queued_tokens = u64::from(self.prefill_steps) * u64::from(limits.max_num_batched_tokens);
+        if workers.in_flight(slot) >= limits.max_num_seqs.saturating_add(lookahead) {
+            Some(QueueReason::BatchFull)
+        } else if max_queued_tokens > 0 && workers.queued_tokens(slot) >= max_queued_tokens {
+            Some(QueueReason::PrefillBacklog)
+        } else if self.available_blocks(workers, slot, block_size) == 0 {
+            Some(QueueReason::KvCacheFull)
         } else {
             None
         }
     }
 
-    /// Whether a worker would take so much more. One that has nothing to do is asked in any case.
+    /// Returns whether `demand` fits within the worker's hard limits.
     #[must_use]
-    pub fn fits(&self, fleet: &Fleet, slot: Slot, need: Need, block_tokens: u32) -> bool {
-        let room = fleet.room(slot);
-        // One that would take any number is asked in any case.
-        if room == u32::MAX {
+    pub fn fits(&self, workers: &WorkerTable, slot: Slot, demand: ResourceDemand, block_size: u32) -> bool {
+        let free_seqs = workers.free_seqs(slot);
+        // Idle workers and workers with unknown limits accept any request.
+        if free_seqs == u32::MAX {
             return true;
         }
-        room >= need.sequences && (need.blocks == 0 || need.blocks <= self.blocks_left(fleet, slot, block_tokens))
+        free_seqs >= demand.sequences && (demand.blocks == 0 || demand.blocks <= self.available_blocks(workers, slot, block_size))
     }
 
-    /// KV blocks that may still be promised on a worker. It keeps one in a hundred free itself.
+    /// Returns the KV blocks that can still be reserved, allowing for the worker's 1% watermark.
     #[must_use]
-    pub fn blocks_left(&self, fleet: &Fleet, slot: Slot, block_tokens: u32) -> u64 {
-        let pool = u64::from(fleet.places[slot].blocks);
+    pub fn available_blocks(&self, workers: &WorkerTable, slot: Slot, block_size: u32) -> u64 {
+        let pool = u64::from(workers.limits[slot].kv_blocks);
         if pool == 0 || self.kv_percent == 0 {
             return u64::MAX;
         }
-        let queued = fleet.heard[slot].prefill_tokens.div_ceil(u64::from(block_tokens.max(1)));
-        let most = (pool - pool / 100) * u64::from(self.kv_percent) / 100;
-        most.saturating_sub(fleet.blocks(slot) + queued)
+        let queued_blocks = workers.reports[slot].prefill_tokens.div_ceil(u64::from(block_size.max(1)));
+        let max_blocks = (pool - pool / 100) * u64::from(self.kv_percent) / 100;
+        max_blocks.saturating_sub(workers.used_blocks(slot) + queued_blocks)
     }
 }

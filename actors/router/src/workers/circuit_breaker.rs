@@ -1,35 +1,34 @@
-//! Whether a worker that keeps failing is asked: closed, open, half open.
+//! A per-worker circuit breaker with exponential backoff.
 //!
-//! One a worker and life, kept by the shard for all that ask it, and by a client for times without a shard. It opens after
-//! [`FAULTS`] faults in a row: no link, refused as internal, broken or silent before the first token. While it is open the
-//! worker is chosen only when there is no other. Then one request at a time tries; its first token closes it, a fault opens
-//! it for twice as long. A refusal for want of room, a drain, a client's own fault or a client that left count for nothing.
-//! Pure: time is an argument.
+//! The breaker opens after [`FAILURE_THRESHOLD`] consecutive failures before the first token: link
+//! errors, internal errors, broken streams or timeouts. Overload, draining, client errors and
+//! cancellations do not count. While it is open, the worker is a last resort. When half-open, it
+//! allows one probe at a time: a first token closes it, and a failure reopens it for twice as long.
 
 use std::time::Duration;
 
-/// Faults in a row that open it.
-pub const FAULTS: u32 = 3;
-/// How long it is open the first time.
-pub const OPEN_MIN: Duration = Duration::from_secs(1);
-/// How long it is open at most.
-pub const OPEN_MAX: Duration = Duration::from_secs(30);
-/// A try that has not come back for this long is not waited for.
-const TRY_MAX: Duration = Duration::from_secs(30);
+/// Consecutive failures that open the breaker.
+pub const FAILURE_THRESHOLD: u32 = 3;
+/// The initial backoff.
+pub const MIN_OPEN_DURATION: Duration = Duration::from_secs(1);
+/// The maximum backoff.
+pub const MAX_OPEN_DURATION: Duration = Duration::from_secs(30);
+/// The time after which an unfinished probe no longer blocks the next one.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where a breaker is.
+/// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum BreakerState {
     /// Requests go through.
     Closed,
-    /// None does.
+    /// Requests are blocked.
     Open,
-    /// One may.
+    /// One probe request is allowed at a time.
     HalfOpen,
 }
 
-impl State {
-    /// A fixed word for tables and labels.
+impl BreakerState {
+    /// Returns the name used in tables and metric labels.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -40,75 +39,74 @@ impl State {
     }
 }
 
-/// See the module.
+/// Tracks the failures of one worker incarnation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Breaker {
-    faults: u32,
-    /// Until when it is open, and for how long that was.
+pub struct CircuitBreaker {
+    consecutive_failures: u32,
+    /// The end and length of the current backoff.
     open: Option<(Duration, Duration)>,
-    /// When a try began.
-    trying: Option<Duration>,
+    probe_started_at: Option<Duration>,
 }
 
-impl Breaker {
-    /// Whether requests go through, now and until the next fault.
+impl CircuitBreaker {
+    /// Returns whether the breaker is closed.
     #[must_use]
     pub const fn is_closed(&self) -> bool {
         self.open.is_none()
     }
 
-    /// Where it is.
+    /// Returns the state at `now`.
     #[must_use]
-    pub fn state(&self, now: Duration) -> State {
+    pub fn state(&self, now: Duration) -> BreakerState {
         match self.open {
-            None => State::Closed,
-            Some((until, _)) if now < until => State::Open,
-            Some(_) => State::HalfOpen,
+            None => BreakerState::Closed,
+            Some((until, _)) if now < until => BreakerState::Open,
+            Some(_) => BreakerState::HalfOpen,
         }
     }
 
-    /// Whether one more request may go through.
+    /// Returns whether a request may be sent.
     #[must_use]
     pub fn allows(&self, now: Duration) -> bool {
         match self.state(now) {
-            State::Closed => true,
-            State::Open => false,
-            State::HalfOpen => self.trying.is_none_or(|since| now.saturating_sub(since) >= TRY_MAX),
+            BreakerState::Closed => true,
+            BreakerState::Open => false,
+            BreakerState::HalfOpen => self.probe_started_at.is_none_or(|since| now.saturating_sub(since) >= PROBE_TIMEOUT),
         }
     }
 
-    /// A request went there. True when it is the one that tries.
-    pub fn sent(&mut self, now: Duration) -> bool {
-        let tries = self.state(now) == State::HalfOpen && self.allows(now);
-        if tries {
-            self.trying = Some(now);
+    /// Records a sent request and returns whether it is the probe.
+    pub fn record_dispatch(&mut self, now: Duration) -> bool {
+        let is_probe = self.state(now) == BreakerState::HalfOpen && self.allows(now);
+        if is_probe {
+            self.probe_started_at = Some(now);
         }
-        tries
+        is_probe
     }
 
-    /// A first token came. True when this closes it.
-    pub fn worked(&mut self) -> bool {
-        (self.faults, self.trying) = (0, None);
+    /// Records a first token and returns whether this closed the breaker.
+    pub fn record_success(&mut self) -> bool {
+        (self.consecutive_failures, self.probe_started_at) = (0, None);
         self.open.take().is_some()
     }
 
-    /// A fault of the worker's. True when this opens it.
-    pub fn failed(&mut self, now: Duration) -> bool {
-        self.faults = self.faults.saturating_add(1);
-        let lasted = match self.open {
-            // Requests that were on their way when it opened say nothing new.
+    /// Records a worker failure and returns whether this opened the breaker.
+    pub fn record_failure(&mut self, now: Duration) -> bool {
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        let backoff = match self.open {
+            // Requests that were already in flight do not extend the backoff.
             Some((until, _)) if now < until => return false,
-            Some((_, lasted)) => (lasted * 2).min(OPEN_MAX),
-            None if self.faults < FAULTS => return false,
-            None => OPEN_MIN,
+            Some((_, backoff)) => (backoff * 2).min(MAX_OPEN_DURATION),
+            None if self.consecutive_failures < FAILURE_THRESHOLD => return false,
+            None => MIN_OPEN_DURATION,
         };
-        (self.open, self.trying) = (Some((now + lasted, lasted)), None);
+        (self.open, self.probe_started_at) = (Some((now + backoff, backoff)), None);
         true
     }
 
-    /// The one that tries ended without a verdict: its client left, or it was refused for a reason that counts for nothing.
-    pub fn untried(&mut self) {
-        self.trying = None;
+    /// Allows another probe after an inconclusive one, such as a canceled request.
+    pub fn cancel_probe(&mut self) {
+        self.probe_started_at = None;
     }
 }
 
@@ -122,67 +120,66 @@ mod tests {
         Duration::from_millis(value)
     }
 
-    fn opened() -> Breaker {
-        let mut breaker = Breaker::default();
-        assert!(!breaker.failed(ms(0)) && !breaker.failed(ms(0)) && breaker.failed(ms(0)));
+    fn open_breaker() -> CircuitBreaker {
+        let mut breaker = CircuitBreaker::default();
+        assert!(!breaker.record_failure(ms(0)) && !breaker.record_failure(ms(0)) && breaker.record_failure(ms(0)));
         breaker
     }
 
     #[test]
-    fn it_opens_after_faults_in_a_row_and_one_tries_at_a_time() {
-        let mut breaker = opened();
-        assert_eq!(breaker.state(ms(999)), State::Open);
+    fn opens_after_consecutive_failures_and_allows_one_probe() {
+        let mut breaker = open_breaker();
+        assert_eq!(breaker.state(ms(999)), BreakerState::Open);
         assert!(!breaker.allows(ms(999)) && breaker.allows(ms(1_000)));
-        assert!(breaker.sent(ms(1_000)), "it tries");
-        assert!(!breaker.allows(ms(1_001)) && !breaker.sent(ms(1_001)), "one at a time");
-        assert!(breaker.failed(ms(1_100)), "opens again");
+        assert!(breaker.record_dispatch(ms(1_000)), "the first request is the probe");
+        assert!(!breaker.allows(ms(1_001)) && !breaker.record_dispatch(ms(1_001)), "one at a time");
+        assert!(breaker.record_failure(ms(1_100)), "opens again");
         assert!(!breaker.allows(ms(3_099)) && breaker.allows(ms(3_100)), "for twice as long");
-        assert!(breaker.sent(ms(3_100)));
-        breaker.untried();
-        assert!(breaker.allows(ms(3_101)) && breaker.sent(ms(3_101)));
-        assert!(breaker.worked(), "closes");
-        assert_eq!(breaker, Breaker::default());
+        assert!(breaker.record_dispatch(ms(3_100)));
+        breaker.cancel_probe();
+        assert!(breaker.allows(ms(3_101)) && breaker.record_dispatch(ms(3_101)));
+        assert!(breaker.record_success(), "closes");
+        assert_eq!(breaker, CircuitBreaker::default());
     }
 
     #[test]
-    fn a_success_between_faults_keeps_it_closed_and_late_faults_do_not_prolong_it() {
-        let mut breaker = Breaker::default();
-        for at in 0..20 {
-            assert!(!breaker.failed(ms(at)) && !breaker.failed(ms(at)) && !breaker.worked());
+    fn success_resets_count_and_late_failures_do_not_extend_backoff() {
+        let mut breaker = CircuitBreaker::default();
+        for now_ms in 0..20 {
+            assert!(!breaker.record_failure(ms(now_ms)) && !breaker.record_failure(ms(now_ms)) && !breaker.record_success());
         }
-        let mut breaker = opened();
-        (0..50).for_each(|at| assert!(!breaker.failed(ms(at))));
+        let mut breaker = open_breaker();
+        (0..50).for_each(|now_ms| assert!(!breaker.record_failure(ms(now_ms))));
         assert!(breaker.allows(ms(1_000)));
     }
 
     #[test]
-    fn a_try_that_never_comes_back_is_not_waited_for() {
-        let mut breaker = opened();
-        assert!(breaker.sent(ms(1_000)));
+    fn lost_probe_times_out() {
+        let mut breaker = open_breaker();
+        assert!(breaker.record_dispatch(ms(1_000)));
         assert!(!breaker.allows(ms(30_999)) && breaker.allows(ms(31_000)));
     }
 
     proptest! {
-        /// However it fails, it lets somebody try again within the longest time, and at most one at a time before a success.
         #[test]
-        fn it_never_stays_shut_and_never_floods(steps in proptest::collection::vec((0u8..4, 0u64..4_000), 0..100)) {
-            let (mut breaker, mut now, mut trying) = (Breaker::default(), ms(0), None::<Duration>);
-            for (what, passes) in steps {
-                now += ms(passes);
-                match what {
+        fn probes_are_eventually_allowed_and_never_concurrent(steps in proptest::collection::vec((0u8..4, 0u64..4_000), 0..100)) {
+            let (mut breaker, mut now, mut probe_started_at) = (CircuitBreaker::default(), ms(0), None::<Duration>);
+            for (action, elapsed_ms) in steps {
+                now += ms(elapsed_ms);
+                match action {
                     0 => {
-                        breaker.failed(now);
-                        if breaker.state(now) == State::Open { trying = None; }
+                        breaker.record_failure(now);
+                        if breaker.state(now) == BreakerState::Open { probe_started_at = None; }
                     }
-                    1 => { breaker.worked(); trying = None; }
-                    2 => { breaker.untried(); trying = None; }
-                    _ if breaker.allows(now) && breaker.sent(now) => {
-                        prop_assert!(trying.is_none_or(|since| now - since >= TRY_MAX));
-                        trying = Some(now);
+                    1 => { breaker.record_success(); probe_started_at = None; }
+                    2 => { breaker.cancel_probe(); probe_started_at = None; }
+                    _ if breaker.allows(now) && breaker.record_dispatch(now) => {
+                        prop_assert!(probe_started_at.is_none_or(|since| now - since >= PROBE_TIMEOUT));
+                        probe_started_at = Some(now);
                     },
                     _ => {}
                 }
-                prop_assert!(breaker.allows(now + OPEN_MAX + TRY_MAX));
+                prop_assert!(breaker.allows(now + MAX_OPEN_DURATION + PROBE_TIMEOUT));
             }
         }
     }

@@ -1,247 +1,242 @@
-//! What a fleet's columns amount to for the cost in milliseconds: one number a worker in each, ready to be run down.
+//! Precomputed per-worker cost coefficients in struct-of-arrays layout, for vectorized scoring.
 //!
-//! Kept by [`super::table`], which works a worker's entries out anew when something about it changed: some ten times a second
-//! for each worker, while a decision looks at all workers. Read by [`crate::policy`]. Pure.
+//! A worker's entries are recomputed when its state changes, about ten times per second, whereas
+//! every decision reads all workers.
 
 use starling_ids::WorkerId;
-use starling_kv::index::Holder;
+use starling_kv::index::CacheOwner;
 
-use super::table::Fleet;
-use super::table::Places;
+use super::table::WorkerTable;
+use super::table::WorkerLimits;
 use super::table::Slot;
-use starling_protocol::load::Rates;
+use starling_protocol::load::StepRates;
 
-/// Which slot a holder of the prefix index has, found once and kept: workers come and go seldom, and a request may find
-/// thousands of holders. Bounds: one entry for each lane of the index.
+/// Caches the slot of each prefix index owner, by index lane. One lookup can return thousands of
+/// owners, and workers rarely change.
 #[derive(Debug, Default)]
-pub(crate) struct Lanes {
-    holders: Vec<Option<Holder>>,
-    /// Beside them, in as few bytes as possible: a look-up runs down both.
+pub(crate) struct OwnerSlotCache {
+    owners: Vec<Option<CacheOwner>>,
+    /// Parallel to `owners`; `u32` keeps the scan compact.
     slots: Vec<u32>,
 }
 
-/// Of a holder whose worker serves another model.
-const NOBODY: u32 = u32::MAX;
+/// Marks an owner that serves another model.
+const NO_SLOT: u32 = u32::MAX;
 
-impl Lanes {
-    /// Workers came or went.
+impl OwnerSlotCache {
+    /// Must be called when a worker is added or removed.
     pub(crate) fn clear(&mut self) {
-        self.holders.clear();
+        self.owners.clear();
         self.slots.clear();
     }
 
-    /// The slot of a holder; none when its worker serves another model.
+    /// Returns the owner's slot, or `None` if the worker serves another model.
     #[inline]
     pub(crate) fn slot(
         &mut self,
-        holder: Holder,
-        who: impl Fn(Holder) -> Option<WorkerId>,
-        fleet: &Fleet,
+        owner: CacheOwner,
+        resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
+        workers: &WorkerTable,
     ) -> Option<Slot> {
-        let lane = holder.lane();
-        if self.holders.get(lane) != Some(&Some(holder)) {
-            let slot = who(holder).and_then(|worker| fleet.slot(&worker));
-            if self.holders.len() <= lane {
-                self.holders.resize(lane + 1, None);
-                self.slots.resize(lane + 1, NOBODY);
+        let lane = owner.lane();
+        if self.owners.get(lane) != Some(&Some(owner)) {
+            let slot = resolve_owner(owner).and_then(|worker| workers.slot(&worker));
+            if self.owners.len() <= lane {
+                self.owners.resize(lane + 1, None);
+                self.slots.resize(lane + 1, NO_SLOT);
             }
-            self.holders[lane] = Some(holder);
-            self.slots[lane] = slot.and_then(|slot| u32::try_from(slot).ok()).unwrap_or(NOBODY);
+            self.owners[lane] = Some(owner);
+            self.slots[lane] = slot.and_then(|slot| u32::try_from(slot).ok()).unwrap_or(NO_SLOT);
         }
-        self.slots.get(lane).filter(|slot| **slot != NOBODY).map(|slot| *slot as Slot)
+        self.slots.get(lane).filter(|slot| **slot != NO_SLOT).map(|slot| *slot as Slot)
     }
 }
 
-/// The larger of two numbers; one instruction for several, where [`f64::max`] also looks for what is no number.
+/// [`f64::max`] without NaN handling, which compiles to one SIMD instruction.
 #[inline(always)]
-pub(crate) fn larger(a: f64, b: f64) -> f64 {
+pub(crate) fn fast_max(a: f64, b: f64) -> f64 {
     if a > b { a } else { b }
 }
 
-/// The smaller of two numbers, likewise.
+/// [`f64::min`] without NaN handling.
 #[inline(always)]
-fn smaller(a: f64, b: f64) -> f64 {
+fn fast_min(a: f64, b: f64) -> f64 {
     if a < b { a } else { b }
 }
 
-/// One entry a worker in each; see the module. Times in milliseconds.
+/// Cost and capacity columns, indexed by slot.
 #[derive(Debug, Default)]
-pub(crate) struct Columns {
-    /// Until the prompt tokens queued there are computed.
-    queue: Vec<f64>,
-    /// Computing one prompt token.
-    prefill: Vec<f64>,
-    /// One step as it is now.
-    step: Vec<f64>,
-    /// Tokens in one step, at least 1.
+pub(crate) struct CostColumns {
+    /// Time to clear the prefill backlog.
+    queue_ms: Vec<f64>,
+    prefill_ms_per_token: Vec<f64>,
+    /// Step time at the current batch size.
+    step_ms: Vec<f64>,
+    /// The token budget per step; at least 1.
     step_tokens: Vec<f64>,
-    /// Waiting for a place in the batch, for each token of an answer.
-    place: Vec<f64>,
-    /// What running answers lose by one prompt token.
-    harm: Vec<f64>,
-    /// KV blocks that are free, less than none when more are promised; plenty when they are not known.
-    free: Vec<f64>,
-    /// Waiting for one KV block that is lacking, for each token of an answer.
-    block: Vec<f64>,
-    /// KV blocks that it would still take; any number of one that has nothing to do, and where they are not known or not held back.
-    pub(crate) left: Vec<f64>,
-    /// It should be given one request more now.
-    pub(crate) open: Vec<bool>,
-    /// How many should.
-    pub(crate) open_count: usize,
-    /// Sequences that it would still take; any number of one that has nothing to do or does not say.
-    pub(crate) room: Vec<u32>,
-    /// Sequences.
+    /// Wait for a batch slot, per expected output token.
+    slot_wait_ms: Vec<f64>,
+    /// Total delay to running decodes, per prefill token.
+    interference_ms: Vec<f64>,
+    /// Negative if overcommitted; `f64::MAX` if the pool size is unknown.
+    free_blocks: Vec<f64>,
+    /// Wait per missing KV block and expected output token.
+    block_wait_ms: Vec<f64>,
+    /// Blocks reservable under the admission thresholds; unlimited if the worker is idle or no
+    /// limit applies.
+    pub(crate) available_blocks: Vec<f64>,
+    /// Whether the worker is below the soft thresholds.
+    pub(crate) has_capacity: Vec<bool>,
+    pub(crate) num_with_capacity: usize,
+    /// Sequences until the hard limit; `u32::MAX` if the worker is idle or its limit is unknown.
+    pub(crate) free_seqs: Vec<u32>,
+    /// Running, waiting and reserved sequences.
     pub(crate) in_flight: Vec<u32>,
-    /// All of them.
     pub(crate) in_flight_total: u64,
-    /// A number for the worker that is the same on every node.
+    /// Worker ID hashes for rendezvous hashing.
     pub(crate) keys: Vec<u64>,
 }
 
-/// One worker's entries, as far as the cost in milliseconds is made of them; see [`Columns`].
+/// One worker's row of [`CostColumns`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Worker {
-    pub(crate) queue: f64,
-    pub(crate) prefill: f64,
-    pub(crate) step: f64,
+pub(crate) struct WorkerCosts {
+    pub(crate) queue_ms: f64,
+    pub(crate) prefill_ms_per_token: f64,
+    pub(crate) step_ms: f64,
     pub(crate) step_tokens: f64,
-    pub(crate) place: f64,
-    pub(crate) harm: f64,
-    pub(crate) free: f64,
-    pub(crate) block: f64,
+    pub(crate) slot_wait_ms: f64,
+    pub(crate) interference_ms: f64,
+    pub(crate) free_blocks: f64,
+    pub(crate) block_wait_ms: f64,
 }
 
-impl Columns {
-    /// One worker's entries.
-    pub(crate) fn worker(&self, slot: Slot) -> Worker {
-        Worker {
-            queue: self.queue[slot],
-            prefill: self.prefill[slot],
-            step: self.step[slot],
+impl CostColumns {
+    pub(crate) fn worker(&self, slot: Slot) -> WorkerCosts {
+        WorkerCosts {
+            queue_ms: self.queue_ms[slot],
+            prefill_ms_per_token: self.prefill_ms_per_token[slot],
+            step_ms: self.step_ms[slot],
             step_tokens: self.step_tokens[slot],
-            place: self.place[slot],
-            harm: self.harm[slot],
-            free: self.free[slot],
-            block: self.block[slot],
+            slot_wait_ms: self.slot_wait_ms[slot],
+            interference_ms: self.interference_ms[slot],
+            free_blocks: self.free_blocks[slot],
+            block_wait_ms: self.block_wait_ms[slot],
         }
     }
 
-    /// The first so many entries of [`Worker::prefill`].
-    pub(crate) fn prefill(&self, width: usize) -> &[f64] {
-        &self.prefill[..width]
+    pub(crate) fn prefill_ms_per_token(&self, num_slots: usize) -> &[f64] {
+        &self.prefill_ms_per_token[..num_slots]
     }
 
-    /// Adds to each worker's sum what `of` says of it and of its number. At most as many of each as there are workers.
+    /// Adds `cost_fn(worker, hits[slot])` to each `costs[slot]`. The slices must not be longer than
+    /// the columns.
     #[inline(always)]
-    #[allow(clippy::needless_range_loop, reason = "ten slices in step: by number it reads best")]
-    pub(crate) fn each(&self, sums: &mut [f64], numbers: &[u32], of: impl Fn(Worker, u32) -> f64) {
-        // Equal lengths known beforehand: then no bound is checked inside, and several go at a time.
-        let width = sums.len().min(numbers.len());
-        let (sums, numbers) = (&mut sums[..width], &numbers[..width]);
-        let (queue, prefill, step) = (&self.queue[..width], &self.prefill[..width], &self.step[..width]);
-        let (step_tokens, place) = (&self.step_tokens[..width], &self.place[..width]);
-        let (harm, free, block) = (&self.harm[..width], &self.free[..width], &self.block[..width]);
-        for at in 0..width {
-            let worker = Worker {
-                queue: queue[at],
-                prefill: prefill[at],
-                step: step[at],
-                step_tokens: step_tokens[at],
-                place: place[at],
-                harm: harm[at],
-                free: free[at],
-                block: block[at],
+    #[allow(clippy::needless_range_loop, reason = "indexing is clearer than zipping ten slices")]
+    pub(crate) fn accumulate(&self, costs: &mut [f64], hits: &[u32], cost_fn: impl Fn(WorkerCosts, u32) -> f64) {
+        // Slicing to one length removes bounds checks and lets the loop vectorize.
+        let num_slots = costs.len().min(hits.len());
+        let (costs, hits) = (&mut costs[..num_slots], &hits[..num_slots]);
+        let (queue_ms, prefill_ms_per_token, step_ms) = (&self.queue_ms[..num_slots], &self.prefill_ms_per_token[..num_slots], &self.step_ms[..num_slots]);
+        let (step_tokens, slot_wait_ms) = (&self.step_tokens[..num_slots], &self.slot_wait_ms[..num_slots]);
+        let (interference_ms, free_blocks, block_wait_ms) = (&self.interference_ms[..num_slots], &self.free_blocks[..num_slots], &self.block_wait_ms[..num_slots]);
+        for index in 0..num_slots {
+            let worker = WorkerCosts {
+                queue_ms: queue_ms[index],
+                prefill_ms_per_token: prefill_ms_per_token[index],
+                step_ms: step_ms[index],
+                step_tokens: step_tokens[index],
+                slot_wait_ms: slot_wait_ms[index],
+                interference_ms: interference_ms[index],
+                free_blocks: free_blocks[index],
+                block_wait_ms: block_wait_ms[index],
             };
-            sums[at] += of(worker, numbers[at]);
+            costs[index] += cost_fn(worker, hits[index]);
         }
     }
 
-    /// The least time in which a worker would compute what it lacks of a prompt, milliseconds, among those with so many blocks
-    /// `left` for it; infinite when there is none. `prompt` are its tokens and those of a block.
-    pub(crate) fn least(&self, left: &[f64], hits: &[u32], tokens: f64, block: f64) -> f64 {
-        let of = |left: f64, hits: u32, prefill: f64| {
-            // The last token is always computed, for what follows it.
-            let missed = larger(tokens - f64::from(hits) * block, 1.0);
-            if missed <= left * block { missed * prefill } else { f64::INFINITY }
+    /// Returns the shortest prefill time for a prompt of `tokens` among workers with enough
+    /// available blocks, or infinity if there is none.
+    pub(crate) fn min_prefill_ms(&self, available_blocks: &[f64], hits: &[u32], tokens: f64, block_size: f64) -> f64 {
+        let cost_fn = |available_blocks: f64, hits: u32, prefill_ms_per_token: f64| {
+            // The last token is always computed to produce logits.
+            let uncached = fast_max(tokens - f64::from(hits) * block_size, 1.0);
+            if uncached <= available_blocks * block_size { uncached * prefill_ms_per_token } else { f64::INFINITY }
         };
-        let width = left.len().min(hits.len()).min(self.prefill.len());
-        let (left, rest) = left[..width].as_chunks::<8>();
-        let (hits, hits_rest) = hits[..width].as_chunks::<8>();
-        let (prefill, prefill_rest) = self.prefill[..width].as_chunks::<8>();
-        // Eight side by side, as one after the other none could begin before the one ahead of it was compared.
-        let mut least = [f64::INFINITY; 8];
-        for ((left, hits), prefill) in left.iter().zip(hits).zip(prefill) {
-            for at in 0..8 {
-                least[at] = smaller(of(left[at], hits[at], prefill[at]), least[at]);
+        let num_slots = available_blocks.len().min(hits.len()).min(self.prefill_ms_per_token.len());
+        let (available_blocks, rest) = available_blocks[..num_slots].as_chunks::<8>();
+        let (hits, hits_rest) = hits[..num_slots].as_chunks::<8>();
+        let (prefill_ms_per_token, prefill_rest) = self.prefill_ms_per_token[..num_slots].as_chunks::<8>();
+        // Eight accumulators break the dependency chain.
+        let mut minima = [f64::INFINITY; 8];
+        for ((available_blocks, hits), prefill_ms_per_token) in available_blocks.iter().zip(hits).zip(prefill_ms_per_token) {
+            for index in 0..8 {
+                minima[index] = fast_min(cost_fn(available_blocks[index], hits[index], prefill_ms_per_token[index]), minima[index]);
             }
         }
         let rest = rest.iter().zip(hits_rest).zip(prefill_rest);
-        rest.map(|((left, hits), prefill)| of(*left, *hits, *prefill)).chain(least).fold(f64::INFINITY, smaller)
+        rest.map(|((available_blocks, hits), prefill_ms_per_token)| cost_fn(*available_blocks, *hits, *prefill_ms_per_token)).chain(minima).fold(f64::INFINITY, fast_min)
     }
 
-    /// Notes how many KV blocks a worker would still take, and whether it should be given one request more now.
-    pub(crate) fn note_room(&mut self, slot: Slot, left: u64, open: bool) {
-        let any = self.room[slot] == u32::MAX;
-        // Far below 2^52, so exact; any number is rounded, and larger than what anybody needs.
-        self.left[slot] = if any { f64::INFINITY } else { left as f64 };
-        self.open_count = self.open_count + usize::from(open) - usize::from(self.open[slot]);
-        self.open[slot] = open;
+    pub(crate) fn set_capacity(&mut self, slot: Slot, available_blocks: u64, has_capacity: bool) {
+        let is_unlimited = self.free_seqs[slot] == u32::MAX;
+        // Real counts convert exactly. `u64::MAX` rounds, but still exceeds any demand.
+        self.available_blocks[slot] = if is_unlimited { f64::INFINITY } else { available_blocks as f64 };
+        self.num_with_capacity = self.num_with_capacity + usize::from(has_capacity) - usize::from(self.has_capacity[slot]);
+        self.has_capacity[slot] = has_capacity;
     }
 
-    /// Whether every worker would take so many sequences and prompt tokens, in blocks of that size.
-    pub(crate) fn all_take(&self, sequences: u32, tokens: f64, block: f64) -> bool {
-        // Counted to the end: several go at a time, and nearly always all of them do.
-        self.room.iter().filter(|room| **room < sequences).count() == 0
-            && self.left.iter().filter(|left| **left * block < tokens).count() == 0
+    /// Returns whether the request fits on every worker even without cache hits.
+    pub(crate) fn all_fit(&self, sequences: u32, tokens: f64, block_size: f64) -> bool {
+        // `count` vectorizes, and an early exit would rarely be taken.
+        self.free_seqs.iter().filter(|free_seqs| **free_seqs < sequences).count() == 0
+            && self.available_blocks.iter().filter(|available_blocks| **available_blocks * block_size < tokens).count() == 0
     }
 
-    /// One worker more.
-    pub(crate) fn widen(&mut self) {
+    pub(crate) fn push_slot(&mut self) {
         for column in [
-            &mut self.queue,
-            &mut self.prefill,
-            &mut self.step,
-            &mut self.place,
-            &mut self.harm,
-            &mut self.free,
-            &mut self.block,
+            &mut self.queue_ms,
+            &mut self.prefill_ms_per_token,
+            &mut self.step_ms,
+            &mut self.slot_wait_ms,
+            &mut self.interference_ms,
+            &mut self.free_blocks,
+            &mut self.block_wait_ms,
         ] {
             column.push(0.0);
         }
         self.step_tokens.push(1.0);
-        self.left.push(f64::INFINITY);
-        self.open.push(true);
-        self.open_count += 1;
-        self.room.push(u32::MAX);
+        self.available_blocks.push(f64::INFINITY);
+        self.has_capacity.push(true);
+        self.num_with_capacity += 1;
+        self.free_seqs.push(u32::MAX);
         self.in_flight.push(0);
         self.keys.push(0);
     }
 
-    /// Works a worker's entries out: `load` is its sequences in flight, prompt tokens queued and KV blocks taken.
-    pub(crate) fn refresh(&mut self, slot: Slot, rates: Rates, places: Places, in_flight: u32, queued: u64, taken: u64) {
+    /// Recomputes a worker's coefficients from its load.
+    pub(crate) fn refresh(&mut self, slot: Slot, rates: StepRates, limits: WorkerLimits, in_flight: u32, queued_tokens: u64, used_blocks: u64) {
         self.in_flight_total = self.in_flight_total - u64::from(self.in_flight[slot]) + u64::from(in_flight);
         self.in_flight[slot] = in_flight;
-        let bound = places.sequences.saturating_add(places.waiting);
-        let any = places.sequences == 0 || in_flight == 0;
-        self.room[slot] = if any { u32::MAX } else { bound.saturating_sub(in_flight) };
+        let max_in_flight = limits.max_num_seqs.saturating_add(limits.max_waiting);
+        let is_unlimited = limits.max_num_seqs == 0 || in_flight == 0;
+        self.free_seqs[slot] = if is_unlimited { u32::MAX } else { max_in_flight.saturating_sub(in_flight) };
         // Counts stay far below 2^52, where these conversions would start to round.
-        let (in_flight, queued, taken) = (f64::from(in_flight), queued as f64, taken as f64);
-        let sequences = f64::from(places.sequences);
-        let decoding = in_flight.min(sequences.max(1.0));
-        let step = rates.step_ms + decoding * rates.decode_ms_per_sequence;
-        let step_tokens = f64::from(places.step_tokens.max(1));
-        let over = in_flight + 1.0 - sequences;
-        let total = f64::from(places.blocks);
-        let known = total > 0.0 && taken > 0.0;
-        self.queue[slot] = queued * rates.prefill_ms_per_token + (queued / step_tokens).ceil() * step;
-        self.prefill[slot] = rates.prefill_ms_per_token;
-        self.step[slot] = step;
+        let (in_flight, queued_tokens, used_blocks) = (f64::from(in_flight), queued_tokens as f64, used_blocks as f64);
+        let max_num_seqs = f64::from(limits.max_num_seqs);
+        let decoding = in_flight.min(max_num_seqs.max(1.0));
+        let step_ms = rates.step_ms + decoding * rates.decode_ms_per_sequence;
+        let step_tokens = f64::from(limits.max_num_batched_tokens.max(1));
+        let excess_seqs = in_flight + 1.0 - max_num_seqs;
+        let total_blocks = f64::from(limits.kv_blocks);
+        let has_kv_usage = total_blocks > 0.0 && used_blocks > 0.0;
+        self.queue_ms[slot] = queued_tokens * rates.prefill_ms_per_token + (queued_tokens / step_tokens).ceil() * step_ms;
+        self.prefill_ms_per_token[slot] = rates.prefill_ms_per_token;
+        self.step_ms[slot] = step_ms;
         self.step_tokens[slot] = step_tokens;
-        self.place[slot] = if sequences > 0.0 && over > 0.0 { over / sequences * step } else { 0.0 };
-        self.harm[slot] = decoding * rates.prefill_ms_per_token;
-        self.free[slot] = if total > 0.0 { total - taken } else { f64::MAX };
-        // Blocks come back as answers end: all that are taken in one answer's time.
-        self.block[slot] = if known { step / taken } else { 0.0 };
+        self.slot_wait_ms[slot] = if max_num_seqs > 0.0 && excess_seqs > 0.0 { excess_seqs / max_num_seqs * step_ms } else { 0.0 };
+        self.interference_ms[slot] = decoding * rates.prefill_ms_per_token;
+        self.free_blocks[slot] = if total_blocks > 0.0 { total_blocks - used_blocks } else { f64::MAX };
+        // Assume that all used blocks are freed evenly over the duration of one generation.
+        self.block_wait_ms[slot] = if has_kv_usage { step_ms / used_blocks } else { 0.0 };
     }
 }

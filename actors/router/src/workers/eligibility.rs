@@ -1,238 +1,232 @@
-//! Which workers may be given a request at all, beside what the directory says: room, breakers, refusals.
+//! Determines which workers can accept a request, from health, capacity, circuit breakers and
+//! recent rejections.
 //!
-//! Called by [`crate::core::model_router`]. Columns beside those of the [`Fleet`], by the same slots. Without rooms nothing is held back:
-//! simulations that compare policies alone choose among all. Pure. Bounds: one entry per worker in each column.
+//! Capacity is checked only if admission thresholds are set.
 
 use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use super::circuit_breaker::Breaker;
-use super::circuit_breaker::State;
-use super::cost_columns::larger;
-use crate::request::Ask;
-use crate::request::Ticket;
-use super::table::Fleet;
+use super::circuit_breaker::CircuitBreaker;
+use super::circuit_breaker::BreakerState;
+use super::cost_columns::fast_max;
+use crate::request::SchedulingRequest;
+use crate::request::ReservationId;
+use super::table::WorkerTable;
 use super::table::Slot;
-use super::table::Standing;
-use super::admission::HeldBack;
+use super::table::WorkerHealth;
+use super::admission::QueueReason;
 
-/// How long a worker that failed a request is used only when there is no other.
-const COOLING: Duration = Duration::from_millis(500);
+/// How long a worker that failed a request is used only as a last resort.
+const FAILURE_COOLDOWN: Duration = Duration::from_millis(500);
 
-/// How long a worker that refused for want of room counts as taken, if it does not report before.
-const REFUSED: Duration = Duration::from_millis(250);
+/// How long a worker that rejected a request counts as saturated, unless it reports its load first.
+const REJECTION_BACKOFF: Duration = Duration::from_millis(250);
 
-/// See the module.
+/// Circuit breakers and rejection backoffs, indexed by slot.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
-    breakers: Vec<Breaker>,
-    /// Slots whose breaker is not closed, rising: seldom any, so that a decision looks at no breaker.
-    turned: Vec<Slot>,
-    /// The reservation that tries a worker whose breaker is half open.
-    trying: Vec<Option<Ticket>>,
-    refused: Vec<Duration>,
-    /// When the last of those that refused counts as free again.
-    refusals_end: Duration,
+pub(crate) struct Eligibility {
+    breakers: Vec<CircuitBreaker>,
+    /// Sorted slots whose breaker is not closed. Usually empty, which skips all breaker checks.
+    tripped: Vec<Slot>,
+    /// The reservation probing each half-open breaker.
+    probes: Vec<Option<ReservationId>>,
+    backoff_until: Vec<Duration>,
+    latest_backoff_end: Duration,
 }
 
-impl Gate {
-    pub(crate) fn widen(&mut self, width: usize) {
-        self.breakers.resize(width, Breaker::default());
-        self.trying.resize(width, None);
-        self.refused.resize(width, Duration::ZERO);
+impl Eligibility {
+    pub(crate) fn resize(&mut self, num_slots: usize) {
+        self.breakers.resize(num_slots, CircuitBreaker::default());
+        self.probes.resize(num_slots, None);
+        self.backoff_until.resize(num_slots, Duration::ZERO);
     }
 
-    /// A worker left, or began a new life, which nothing is held against.
-    pub(crate) fn wipe(&mut self, slot: Slot) {
-        self.breakers[slot] = Breaker::default();
-        self.note_turn(slot);
-        self.trying[slot] = None;
-        self.refused[slot] = Duration::ZERO;
+    pub(crate) fn reset_slot(&mut self, slot: Slot) {
+        self.breakers[slot] = CircuitBreaker::default();
+        self.update_tripped(slot);
+        self.probes[slot] = None;
+        self.backoff_until[slot] = Duration::ZERO;
     }
 
-    /// What an ask tells of the workers that it met before: those that failed cool, those that refused count as taken.
-    pub(crate) fn learn(&mut self, ask: &Ask<'_>, fleet: &mut Fleet, now: Duration) {
-        if let Some((rooms, _)) = fleet.rooms() {
-            fleet.hold_back(rooms, ask.block_tokens);
+    /// Starts a cooldown for the workers that failed the request and a backoff for those that
+    /// rejected it.
+    pub(crate) fn record_exclusions(&mut self, request: &SchedulingRequest<'_>, workers: &mut WorkerTable, now: Duration) {
+        if let Some((thresholds, _)) = workers.thresholds() {
+            workers.set_thresholds(thresholds, request.block_size);
         }
-        if ask.told {
+        if request.exclusions_recorded {
             return;
         }
-        for worker in ask.failed {
-            if let Some(slot) = fleet.slot(worker) {
-                fleet.cool(slot, now + COOLING);
+        for worker in request.failed {
+            if let Some(slot) = workers.slot(worker) {
+                workers.start_cooldown(slot, now + FAILURE_COOLDOWN);
             }
         }
-        let refused = |worker: &&WorkerId| !ask.failed.contains(worker) && ask.leaves != Some(*worker);
-        for worker in ask.exclude.iter().filter(refused) {
-            if let Some(slot) = fleet.slot(worker) {
-                self.refused[slot] = now + REFUSED;
-                self.refusals_end = now + REFUSED;
+        let has_rejected = |worker: &&WorkerId| !request.failed.contains(worker) && request.migration_source != Some(*worker);
+        for worker in request.exclude.iter().filter(has_rejected) {
+            if let Some(slot) = workers.slot(worker) {
+                self.backoff_until[slot] = now + REJECTION_BACKOFF;
+                self.latest_backoff_end = now + REJECTION_BACKOFF;
             }
         }
     }
 
-    /// A worker told how busy it is.
-    pub(crate) fn heard(&mut self, slot: Slot) {
-        self.refused[slot] = Duration::ZERO;
+    pub(crate) fn on_load_report(&mut self, slot: Slot) {
+        self.backoff_until[slot] = Duration::ZERO;
     }
 
-    /// Slots that may be given a request, with room or without, into `eligible`: sound ones that neither cool nor are cut off,
-    /// or as a last resort all that take anything.
-    pub(crate) fn list(&self, fleet: &Fleet, now: Duration, last_resort: bool, eligible: &mut Vec<Slot>) {
+    /// Fills `eligible` with the healthy workers not in cooldown or blocked by a breaker,
+    /// regardless of capacity. With `last_resort`, includes all serving workers.
+    pub(crate) fn collect_candidates(&self, workers: &WorkerTable, now: Duration, last_resort: bool, eligible: &mut Vec<Slot>) {
         eligible.clear();
-        // Nearly always: then nobody is looked at one by one.
-        if !last_resort && self.turned.is_empty() && fleet.all_sound(now) {
-            eligible.extend(0..fleet.width());
+        // Fast path: all workers are healthy.
+        if !last_resort && self.tripped.is_empty() && workers.all_healthy(now) {
+            eligible.extend(0..workers.num_slots());
             return;
         }
-        let cut_off = |slot: Slot| !self.turned.is_empty() && !self.breakers[slot].allows(now);
-        let sound = |slot: Slot| fleet.standing[slot] == Standing::Sound && !fleet.cools(slot, now) && !cut_off(slot);
+        let is_blocked = |slot: Slot| !self.tripped.is_empty() && !self.breakers[slot].allows(now);
+        let is_healthy = |slot: Slot| workers.health[slot] == WorkerHealth::Healthy && !workers.is_in_cooldown(slot, now) && !is_blocked(slot);
         eligible
-            .extend((0..fleet.width()).filter(|slot| if last_resort { present(fleet, *slot) } else { sound(*slot) }));
+            .extend((0..workers.num_slots()).filter(|slot| if last_resort { is_serving(workers, *slot) } else { is_healthy(*slot) }));
     }
 
-    /// Keeps those of `eligible` that would take the request; none while all of them are taken.
-    pub(crate) fn keep_open(
+    /// Retains the workers on which the request fits, or none if all exceed the soft thresholds.
+    pub(crate) fn retain_with_capacity(
         &self,
-        ask: &Ask<'_>,
-        fleet: &Fleet,
+        request: &SchedulingRequest<'_>,
+        workers: &WorkerTable,
         hits: &[u32],
         now: Duration,
         eligible: &mut Vec<Slot>,
     ) {
-        if fleet.rooms().is_none() {
+        if workers.thresholds().is_none() {
             return;
         }
-        if !self.any_open(fleet, eligible, now) {
+        if !self.any_has_capacity(workers, eligible, now) {
             return eligible.clear();
         }
-        let sequences = ask.choices.max(1);
-        let (tokens, block) = prompt(ask);
-        let (columns, refusing) = (&fleet.columns, now < self.refusals_end);
-        if !refusing && columns.all_take(sequences, tokens.max(1.0), block) {
+        let sequences = request.num_choices.max(1);
+        let (tokens, block_size) = prompt_and_block_size(request);
+        let (columns, any_backoff) = (&workers.columns, now < self.latest_backoff_end);
+        if !any_backoff && columns.all_fit(sequences, tokens.max(1.0), block_size) {
             return;
         }
         eligible.retain(|slot| {
             let slot = *slot;
-            // The last token is always computed, for what follows it.
-            let missed = larger(tokens - f64::from(hits.get(slot).copied().unwrap_or(0)) * block, 1.0);
-            // One that has waited long may wait for blocks where there are some.
-            let fits = missed <= columns.left[slot] * block || ask.overdue && columns.open[slot];
-            columns.room[slot] >= sequences && fits && !(refusing && self.refuses(slot, now))
+            // The last token is always computed to produce logits.
+            let uncached = fast_max(tokens - f64::from(hits.get(slot).copied().unwrap_or(0)) * block_size, 1.0);
+            // An overdue request may wait for blocks on any unsaturated worker.
+            let fits = uncached <= columns.available_blocks[slot] * block_size || request.overdue && columns.has_capacity[slot];
+            columns.free_seqs[slot] >= sequences && fits && !(any_backoff && self.is_backing_off(slot, now))
         });
     }
 
-    /// KV blocks that each of `eligible` would take for such a request, into its place in `left`: any number of one that is asked in any
-    /// case, less than none where it would not be taken. Nobody takes anything while all are taken.
-    pub(crate) fn left(&self, ask: &Ask<'_>, fleet: &Fleet, eligible: &[Slot], now: Duration, left: &mut Vec<f64>) {
-        left.clear();
-        left.resize(fleet.width(), -1.0);
-        if fleet.rooms().is_some() && !self.any_open(fleet, eligible, now) {
+    /// Computes the KV blocks available to the request per slot: infinite if unlimited, and
+    /// negative if the worker is unavailable or all are saturated.
+    pub(crate) fn available_blocks(&self, request: &SchedulingRequest<'_>, workers: &WorkerTable, eligible: &[Slot], now: Duration, available_blocks: &mut Vec<f64>) {
+        available_blocks.clear();
+        available_blocks.resize(workers.num_slots(), -1.0);
+        if workers.thresholds().is_some() && !self.any_has_capacity(workers, eligible, now) {
             return;
         }
-        let (columns, sequences) = (&fleet.columns, ask.choices.max(1));
-        let refusing = fleet.rooms().is_some() && now < self.refusals_end;
-        for slot in eligible.iter().copied().filter(|slot| !(refusing && self.refuses(*slot, now))) {
-            if columns.room[slot] >= sequences || fleet.rooms().is_none() {
-                let waits_there = ask.overdue && columns.open[slot];
-                left[slot] = if waits_there { f64::INFINITY } else { columns.left[slot] };
+        let (columns, sequences) = (&workers.columns, request.num_choices.max(1));
+        let any_backoff = workers.thresholds().is_some() && now < self.latest_backoff_end;
+        for slot in eligible.iter().copied().filter(|slot| !(any_backoff && self.is_backing_off(*slot, now))) {
+            if columns.free_seqs[slot] >= sequences || workers.thresholds().is_none() {
+                let may_wait_on_worker = request.overdue && columns.has_capacity[slot];
+                available_blocks[slot] = if may_wait_on_worker { f64::INFINITY } else { columns.available_blocks[slot] };
             }
         }
     }
 
-    /// Whether some worker has room for one more.
-    pub(crate) fn has_room(&self, fleet: &Fleet, now: Duration) -> bool {
-        let open = |slot| present(fleet, slot) && self.is_open(fleet, slot, now);
-        fleet.rooms().is_none() || fleet.columns.open_count > 0 && (0..fleet.width()).any(open)
+    pub(crate) fn has_capacity(&self, workers: &WorkerTable, now: Duration) -> bool {
+        let is_available = |slot| is_serving(workers, slot) && self.slot_has_capacity(workers, slot, now);
+        workers.thresholds().is_none() || workers.columns.num_with_capacity > 0 && (0..workers.num_slots()).any(is_available)
     }
 
-    /// What most workers lack, when none has room.
-    pub(crate) fn held_back(&self, fleet: &Fleet) -> Option<HeldBack> {
-        let (rooms, block_tokens) = fleet.rooms()?;
+    /// Returns the most common saturation reason, or `None` if any worker has capacity.
+    pub(crate) fn queue_reason(&self, workers: &WorkerTable) -> Option<QueueReason> {
+        let (thresholds, block_size) = workers.thresholds()?;
         let mut counts = [(0usize, None); 3];
-        for why in (0..fleet.width()).filter(|slot| present(fleet, *slot)) {
-            let why = rooms.held_back(fleet, why, block_tokens)?;
-            let at = match why {
-                HeldBack::Batch => 0,
-                HeldBack::Prompts => 1,
+        for slot in (0..workers.num_slots()).filter(|slot| is_serving(workers, *slot)) {
+            let reason = thresholds.saturation_reason(workers, slot, block_size)?;
+            let index = match reason {
+                QueueReason::BatchFull => 0,
+                QueueReason::PrefillBacklog => 1,
                 _ => 2,
             };
-            counts[at] = (counts[at].0 + 1, Some(why));
+            counts[index] = (counts[index].0 + 1, Some(reason));
         }
-        counts.into_iter().max_by_key(|(count, _)| *count).and_then(|(_, why)| why)
+        counts.into_iter().max_by_key(|(count, _)| *count).and_then(|(_, reason)| reason)
     }
 
-    /// A request was given to a worker.
-    pub(crate) fn sent(&mut self, slot: Slot, ticket: Ticket, now: Duration) {
-        if self.breakers[slot].sent(now) {
-            self.trying[slot] = Some(ticket);
-        }
-    }
-
-    /// A first token came from a worker. True when that closes its breaker.
-    pub(crate) fn worked(&mut self, slot: Slot) -> bool {
-        self.trying[slot] = None;
-        let closes = self.breakers[slot].worked();
-        if closes {
-            self.note_turn(slot);
-        }
-        closes
-    }
-
-    /// A worker failed a request. True when that opens its breaker.
-    pub(crate) fn failed(&mut self, slot: Slot, now: Duration) -> bool {
-        let opens = self.breakers[slot].failed(now);
-        if opens {
-            self.trying[slot] = None;
-            self.note_turn(slot);
-        }
-        opens
-    }
-
-    /// A reservation ended; if it was the one that tries, another may.
-    pub(crate) fn released(&mut self, slot: Slot, ticket: Ticket) {
-        if self.trying[slot] == Some(ticket) {
-            self.trying[slot] = None;
-            self.breakers[slot].untried();
+    pub(crate) fn record_dispatch(&mut self, slot: Slot, reservation: ReservationId, now: Duration) {
+        if self.breakers[slot].record_dispatch(now) {
+            self.probes[slot] = Some(reservation);
         }
     }
 
-    /// Workers whose breaker is not closed.
-    pub(crate) fn cut_off(&self, now: Duration) -> impl Iterator<Item = (Slot, State)> + '_ {
-        self.turned.iter().map(move |slot| (*slot, self.breakers[*slot].state(now)))
+    /// Returns whether the worker's breaker closed.
+    pub(crate) fn record_success(&mut self, slot: Slot) -> bool {
+        self.probes[slot] = None;
+        let closed = self.breakers[slot].record_success();
+        if closed {
+            self.update_tripped(slot);
+        }
+        closed
     }
 
-    /// A breaker may have opened or closed.
-    fn note_turn(&mut self, slot: Slot) {
-        match (self.turned.binary_search(&slot), self.breakers[slot].is_closed()) {
-            (Ok(at), true) => {
-                self.turned.remove(at);
+    /// Returns whether the worker's breaker opened.
+    pub(crate) fn record_failure(&mut self, slot: Slot, now: Duration) -> bool {
+        let opened = self.breakers[slot].record_failure(now);
+        if opened {
+            self.probes[slot] = None;
+            self.update_tripped(slot);
+        }
+        opened
+    }
+
+    /// Allows a new probe if the released reservation was the probe.
+    pub(crate) fn on_release(&mut self, slot: Slot, reservation: ReservationId) {
+        if self.probes[slot] == Some(reservation) {
+            self.probes[slot] = None;
+            self.breakers[slot].cancel_probe();
+        }
+    }
+
+    /// Iterates over open and half-open breakers.
+    pub(crate) fn open_breakers(&self, now: Duration) -> impl Iterator<Item = (Slot, BreakerState)> + '_ {
+        self.tripped.iter().map(move |slot| (*slot, self.breakers[*slot].state(now)))
+    }
+
+    fn update_tripped(&mut self, slot: Slot) {
+        match (self.tripped.binary_search(&slot), self.breakers[slot].is_closed()) {
+            (Ok(index), true) => {
+                self.tripped.remove(index);
             }
-            (Err(at), false) => self.turned.insert(at, slot),
+            (Err(index), false) => self.tripped.insert(index, slot),
             _ => {}
         }
     }
 
-    fn refuses(&self, slot: Slot, now: Duration) -> bool {
-        now < self.refusals_end && now < self.refused[slot]
+    fn is_backing_off(&self, slot: Slot, now: Duration) -> bool {
+        now < self.latest_backoff_end && now < self.backoff_until[slot]
     }
 
-    fn is_open(&self, fleet: &Fleet, slot: Slot, now: Duration) -> bool {
-        fleet.columns.open[slot] && !self.refuses(slot, now)
+    fn slot_has_capacity(&self, workers: &WorkerTable, slot: Slot, now: Duration) -> bool {
+        workers.columns.has_capacity[slot] && !self.is_backing_off(slot, now)
     }
 
-    fn any_open(&self, fleet: &Fleet, slots: &[Slot], now: Duration) -> bool {
-        fleet.columns.open_count > 0 && slots.iter().any(|slot| self.is_open(fleet, *slot, now))
+    fn any_has_capacity(&self, workers: &WorkerTable, slots: &[Slot], now: Duration) -> bool {
+        workers.columns.num_with_capacity > 0 && slots.iter().any(|slot| self.slot_has_capacity(workers, *slot, now))
     }
 }
 
-/// Tokens of the prompt and of a block.
-fn prompt(ask: &Ask<'_>) -> (f64, f64) {
-    (f64::from(ask.prompt_tokens), f64::from(ask.block_tokens.max(1)))
+fn prompt_and_block_size(request: &SchedulingRequest<'_>) -> (f64, f64) {
+    (f64::from(request.prompt_tokens), f64::from(request.block_size.max(1)))
 }
 
-fn present(fleet: &Fleet, slot: Slot) -> bool {
-    matches!(fleet.standing[slot], Standing::Sound | Standing::Doubtful)
+fn is_serving(workers: &WorkerTable, slot: Slot) -> bool {
+    matches!(workers.health[slot], WorkerHealth::Healthy | WorkerHealth::Suspect)
 }

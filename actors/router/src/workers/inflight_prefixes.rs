@@ -1,103 +1,96 @@
-//! What workers will hold before their events say so: the prompts of requests that were given to them and still run.
+//! Predicts cache hits from in-flight prompts before their KV events reach the index.
 //!
-//! Siblings arrive together (one conversation's branches, one document asked about many times), and the second comes before
-//! the first has told of a block. Kept by [`crate::core::model_router`] from a reservation to its release: until then the blocks are being
-//! computed or pinned. A worker computes prompts one after the other, but for those that end and begin in one step: the last
-//! step of a prompt that is not computed yet is not promised. Nor are blocks that come from elsewhere: nobody waits for those.
-//! Read at a decision, and only beside what the prefix index says.
-//! Pure. Bounds: the newest [`SIBLINGS_MAX`] of those that begin alike, [`ROOTS_MAX`] beginnings; the rest is left to the events.
+//! Requests that share a prefix often arrive together. A prompt is tracked from reservation to
+//! release, while its blocks are being computed or pinned. Until the first token, its last prefill
+//! chunk does not count, because the next prompt may start in the same step. Prompts with
+//! transferred blocks are not tracked, since workers do not wait for those.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
 
 use starling_ids::BlockHash;
 
-use crate::request::Ticket;
+use crate::request::ReservationId;
 use super::table::Slot;
 
-/// Requests remembered that begin with the same block.
-pub(crate) const SIBLINGS_MAX: usize = 32;
-/// First blocks remembered.
-pub(crate) const ROOTS_MAX: usize = 8_192;
+/// Prompts tracked per first block. The oldest is evicted at the limit.
+pub(crate) const MAX_PROMPTS_PER_ROOT: usize = 32;
+/// Distinct first blocks tracked. New ones are ignored at the limit.
+pub(crate) const MAX_ROOTS: usize = 8_192;
 
 #[derive(Debug)]
-struct Expected {
-    ticket: Ticket,
+struct InflightPrompt {
+    reservation: ReservationId,
     slot: Slot,
     chain: Box<[BlockHash]>,
-    /// Its first token came: all of it is there.
-    computed: bool,
+    is_prefilled: bool,
 }
 
-/// See the module.
+/// In-flight prompts grouped by their first block, the root.
 #[derive(Debug, Default)]
-pub(crate) struct Overlay {
-    roots: HashMap<BlockHash, VecDeque<Expected>>,
-    /// Where a ticket's entry is, unless it made way.
-    root_of: HashMap<Ticket, BlockHash>,
+pub(crate) struct InflightPrefixes {
+    roots: HashMap<BlockHash, VecDeque<InflightPrompt>>,
+    root_by_reservation: HashMap<ReservationId, BlockHash>,
 }
 
-impl Overlay {
-    /// A worker was given a prompt.
-    pub(crate) fn expect(&mut self, ticket: Ticket, slot: Slot, chain: &[BlockHash]) {
+impl InflightPrefixes {
+    pub(crate) fn insert(&mut self, reservation: ReservationId, slot: Slot, chain: &[BlockHash]) {
         let Some(root) = chain.first().copied() else { return };
-        if self.roots.len() >= ROOTS_MAX && !self.roots.contains_key(&root) {
+        if self.roots.len() >= MAX_ROOTS && !self.roots.contains_key(&root) {
             return;
         }
         let siblings = self.roots.entry(root).or_default();
-        if siblings.len() == SIBLINGS_MAX
+        if siblings.len() == MAX_PROMPTS_PER_ROOT
             && let Some(oldest) = siblings.pop_front()
         {
-            self.root_of.remove(&oldest.ticket);
+            self.root_by_reservation.remove(&oldest.reservation);
         }
-        siblings.push_back(Expected { ticket, slot, chain: chain.into(), computed: false });
-        self.root_of.insert(ticket, root);
+        siblings.push_back(InflightPrompt { reservation, slot, chain: chain.into(), is_prefilled: false });
+        self.root_by_reservation.insert(reservation, root);
     }
 
-    /// All of a prompt is computed.
-    pub(crate) fn computed(&mut self, ticket: Ticket) {
-        let siblings = self.root_of.get(&ticket).and_then(|root| self.roots.get_mut(root));
-        if let Some(expected) = siblings.and_then(|all| all.iter_mut().find(|expected| expected.ticket == ticket)) {
-            expected.computed = true;
+    pub(crate) fn mark_prefilled(&mut self, reservation: ReservationId) {
+        let siblings = self.root_by_reservation.get(&reservation).and_then(|root| self.roots.get_mut(root));
+        if let Some(prompt) = siblings.and_then(|prompts| prompts.iter_mut().find(|prompt| prompt.reservation == reservation)) {
+            prompt.is_prefilled = true;
         }
     }
 
-    /// Its reservation is over.
-    pub(crate) fn forget(&mut self, ticket: Ticket) {
-        let Some(root) = self.root_of.remove(&ticket) else { return };
+    pub(crate) fn remove(&mut self, reservation: ReservationId) {
+        let Some(root) = self.root_by_reservation.remove(&reservation) else { return };
         if let Some(siblings) = self.roots.get_mut(&root) {
-            siblings.retain(|expected| expected.ticket != ticket);
+            siblings.retain(|prompt| prompt.reservation != reservation);
             if siblings.is_empty() {
                 self.roots.remove(&root);
             }
         }
     }
 
-    /// Who will hold leading blocks of a chain, and how many; a worker may come more than once. `step` tells how many blocks it
-    /// computes at once.
-    pub(crate) fn find(&self, chain: &[BlockHash], step: impl Fn(Slot) -> usize, mut found: impl FnMut(Slot, u32)) {
+    /// Calls `on_hit` with the slot and predicted hit blocks of each matching prompt. A slot may
+    /// repeat.
+    pub(crate) fn for_each_hit(&self, chain: &[BlockHash], blocks_per_step: impl Fn(Slot) -> usize, mut on_hit: impl FnMut(Slot, u32)) {
         let Some(siblings) = chain.first().and_then(|root| self.roots.get(root)) else { return };
-        for expected in siblings {
-            let mut depth = common(&expected.chain, chain);
-            if !expected.computed {
-                depth = depth.min(expected.chain.len().saturating_sub(step(expected.slot)));
+        for prompt in siblings {
+            let mut depth = common_prefix_len(&prompt.chain, chain);
+            if !prompt.is_prefilled {
+                depth = depth.min(prompt.chain.len().saturating_sub(blocks_per_step(prompt.slot)));
             }
-            found(expected.slot, u32::try_from(depth).unwrap_or(u32::MAX));
+            on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
         }
     }
 
     #[cfg(test)]
     fn len(&self) -> usize {
-        self.root_of.len()
+        self.root_by_reservation.len()
     }
 }
 
-/// Leading blocks that two chains share. A block's hash stands for all before it, so the first difference is found by halving.
-fn common(one: &[BlockHash], other: &[BlockHash]) -> usize {
-    let (mut same, mut different) = (0, one.len().min(other.len()) + 1);
+/// Each block hash covers its whole prefix, so binary search finds the first mismatch.
+fn common_prefix_len(a: &[BlockHash], b: &[BlockHash]) -> usize {
+    let (mut same, mut different) = (0, a.len().min(b.len()) + 1);
     while same + 1 < different {
         let middle = same.midpoint(different);
-        if one[middle - 1] == other[middle - 1] {
+        if a[middle - 1] == b[middle - 1] {
             same = middle;
         } else {
             different = middle;
@@ -116,60 +109,60 @@ mod tests {
     use starling_ids::WorkerId;
 
     use super::*;
-    use crate::request::Ask;
-    use crate::core::model_router::Desk;
-    use crate::workers::table::Heard;
-    use crate::workers::table::Places;
-    use crate::workers::table::Standing;
+    use crate::request::SchedulingRequest;
+    use crate::core::model_router::ModelRouter;
+    use crate::workers::table::ReportedLoad;
+    use crate::workers::table::WorkerLimits;
+    use crate::workers::table::WorkerHealth;
     use crate::policy::PolicyConfig;
-    use starling_protocol::disagg::KvLink;
+    use starling_protocol::disagg::KvTransferRate;
 
-    fn found(overlay: &Overlay, chain: &[BlockHash]) -> Vec<(Slot, u32)> {
-        let mut all = Vec::new();
-        overlay.find(chain, |_| 4, |slot, depth| all.push((slot, depth)));
-        all
+    fn find_hits(inflight: &InflightPrefixes, chain: &[BlockHash]) -> Vec<(Slot, u32)> {
+        let mut hits = Vec::new();
+        inflight.for_each_hit(chain, |_| 4, |slot, depth| hits.push((slot, depth)));
+        hits
     }
 
     #[test]
-    fn a_sibling_is_known_from_its_reservation_to_its_end() {
-        let mut overlay = Overlay::default();
+    fn prompt_is_tracked_from_reservation_to_release() {
+        let mut inflight = InflightPrefixes::default();
         let chain: Vec<BlockHash> = (1..10).map(BlockHash).collect();
         let branch: Vec<BlockHash> = (1..6).chain(20..30).map(BlockHash).collect();
-        overlay.expect(Ticket(1), 3, &chain);
-        assert_eq!(found(&overlay, &branch), [(3, 5)]);
-        assert_eq!(found(&overlay, &branch[..2]), [(3, 2)]);
-        assert_eq!(found(&overlay, &chain), [(3, 5)], "its last step is its own");
-        overlay.computed(Ticket(1));
-        overlay.computed(Ticket(5));
-        assert_eq!(found(&overlay, &chain), [(3, 9)]);
-        assert!(found(&overlay, &chain[1..]).is_empty() && found(&overlay, &[]).is_empty());
-        overlay.expect(Ticket(2), 1, &[]);
-        overlay.forget(Ticket(1));
-        overlay.forget(Ticket(1));
-        assert!(found(&overlay, &chain).is_empty() && overlay.len() == 0);
+        inflight.insert(ReservationId(1), 3, &chain);
+        assert_eq!(find_hits(&inflight, &branch), [(3, 5)]);
+        assert_eq!(find_hits(&inflight, &branch[..2]), [(3, 2)]);
+        assert_eq!(find_hits(&inflight, &chain), [(3, 5)], "the last prefill chunk does not count yet");
+        inflight.mark_prefilled(ReservationId(1));
+        inflight.mark_prefilled(ReservationId(5));
+        assert_eq!(find_hits(&inflight, &chain), [(3, 9)]);
+        assert!(find_hits(&inflight, &chain[1..]).is_empty() && find_hits(&inflight, &[]).is_empty());
+        inflight.insert(ReservationId(2), 1, &[]);
+        inflight.remove(ReservationId(1));
+        inflight.remove(ReservationId(1));
+        assert!(find_hits(&inflight, &chain).is_empty() && inflight.len() == 0);
     }
 
     #[test]
-    fn the_oldest_of_many_siblings_make_way() {
-        let mut overlay = Overlay::default();
+    fn oldest_prompts_are_evicted() {
+        let mut inflight = InflightPrefixes::default();
         let chain = [BlockHash(7), BlockHash(8)];
-        (0..100).for_each(|at| overlay.expect(Ticket(at), at as usize, &chain));
-        assert_eq!((overlay.len(), found(&overlay, &chain).len()), (SIBLINGS_MAX, SIBLINGS_MAX));
-        (0..100).for_each(|at| overlay.forget(Ticket(at)));
-        assert!(overlay.roots.is_empty() && overlay.len() == 0);
+        (0..100).for_each(|index| inflight.insert(ReservationId(index), index as usize, &chain));
+        assert_eq!((inflight.len(), find_hits(&inflight, &chain).len()), (MAX_PROMPTS_PER_ROOT, MAX_PROMPTS_PER_ROOT));
+        (0..100).for_each(|index| inflight.remove(ReservationId(index)));
+        assert!(inflight.roots.is_empty() && inflight.len() == 0);
     }
 
-    /// A desk of the default policy with two equal workers that can give each other blocks.
-    fn desk() -> Desk {
-        let policy = PolicyConfig::default().build().expect("composed");
-        let mut desk = Desk::new(policy, 1);
-        let link = KvLink { block_bytes: 1_000, bytes_per_ms: 1e6 };
+    /// Two identical workers that support KV transfer, with the default policy.
+    fn new_router() -> ModelRouter {
+        let policy = PolicyConfig::default().build().expect("valid policy");
+        let mut router = ModelRouter::new(policy, 1);
+        let link = KvTransferRate { block_bytes: 1_000, bytes_per_ms: 1e6 };
         for index in 0..2 {
-            let places = Places { sequences: 16, waiting: 64, step_tokens: 512, blocks: 10_000, ..Places::default() };
-            desk.seat(&worker(index), Incarnation(1), places, Standing::Sound);
-            desk.hear(&worker(index), Incarnation(1), Heard { link, ..Heard::default() });
+            let limits = WorkerLimits { max_num_seqs: 16, max_waiting: 64, max_num_batched_tokens: 512, kv_blocks: 10_000, ..WorkerLimits::default() };
+            router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
+            router.update_load(&worker(index), Incarnation(1), ReportedLoad { link, ..ReportedLoad::default() });
         }
-        desk
+        router
     }
 
     fn worker(index: u16) -> WorkerId {
@@ -177,40 +170,40 @@ mod tests {
     }
 
     #[test]
-    fn siblings_count_on_what_runs_and_nothing_is_pulled_from_there() {
-        let mut desk = desk();
+    fn inflight_prefixes_count_as_hits_but_are_not_pulled() {
+        let mut router = new_router();
         let chain: Vec<BlockHash> = (1..200).map(BlockHash).collect();
-        let ask = Ask { prompt_tokens: 3_200, hashes: &chain, ..Ask::default() };
-        let first = desk.decide(&ask, &[], Duration::ZERO).expect("somebody");
+        let request = SchedulingRequest { prompt_tokens: 3_200, hashes: &chain, ..SchedulingRequest::default() };
+        let first = router.select_worker(&request, &[], Duration::ZERO).expect("a worker is available");
         let other = [worker(1 - first.worker.index)];
-        // All but a step of 512 tokens; all, when the first token has come.
-        let second = desk.decide(&Ask { exclude: &other, ..ask }, &[], Duration::ZERO).expect("somebody");
+        // The last 512-token chunk counts only after the first token.
+        let second = router.select_worker(&SchedulingRequest { exclude: &other, ..request }, &[], Duration::ZERO).expect("a worker is available");
         assert_eq!((&second.worker, second.hit_blocks), (&first.worker, 199 - 32));
-        desk.prefilled(first.ticket);
-        let third = desk.decide(&Ask { exclude: &other, ..ask }, &[], Duration::ZERO).expect("somebody");
+        router.record_first_token(first.reservation);
+        let third = router.select_worker(&SchedulingRequest { exclude: &other, ..request }, &[], Duration::ZERO).expect("a worker is available");
         assert_eq!((&third.worker, third.hit_blocks), (&first.worker, 199));
-        // Blocks that no event has told of are not sent for.
+        // Blocks that are not yet indexed are never pulled.
         let excluded = [first.worker.clone()];
-        let elsewhere = desk.decide(&Ask { exclude: &excluded, ..ask }, &[], Duration::ZERO).expect("somebody");
+        let elsewhere = router.select_worker(&SchedulingRequest { exclude: &excluded, ..request }, &[], Duration::ZERO).expect("a worker is available");
         assert_eq!((elsewhere.hit_blocks, elsewhere.source), (0, None));
-        for decision in [first.ticket, second.ticket, third.ticket, elsewhere.ticket] {
-            assert!(desk.release(decision));
+        for reservation in [first.reservation, second.reservation, third.reservation, elsewhere.reservation] {
+            assert!(router.release(reservation));
         }
-        let later = desk.decide(&ask, &[], Duration::ZERO).expect("somebody");
-        assert_eq!(later.hit_blocks, 0, "events say the rest");
-        // A worker that leaves takes what was expected of it along.
-        desk.vacate(&later.worker);
-        let last = desk.decide(&ask, &[], Duration::ZERO).expect("somebody");
+        let later = router.select_worker(&request, &[], Duration::ZERO).expect("a worker is available");
+        assert_eq!(later.hit_blocks, 0, "released prompts are not tracked");
+        // Removing a worker drops its in-flight prompts.
+        router.remove_worker(&later.worker);
+        let last = router.select_worker(&request, &[], Duration::ZERO).expect("a worker is available");
         assert_eq!((last.hit_blocks, last.worker == later.worker), (0, false));
     }
 
     proptest! {
         #[test]
-        fn the_common_beginning_is_found(shared in 0usize..50, one in 0usize..20, other in 0usize..20) {
-            let chain = |own: u128, len: usize| -> Vec<BlockHash> {
-                (0..shared as u128).chain((0..len as u128).map(|at| own + at)).map(BlockHash).collect()
+        fn finds_common_prefix_length(shared in 0usize..50, len_a in 0usize..20, len_b in 0usize..20) {
+            let chain = |base: u128, len: usize| -> Vec<BlockHash> {
+                (0..shared as u128).chain((0..len as u128).map(|index| base + index)).map(BlockHash).collect()
             };
-            prop_assert_eq!(common(&chain(1_000, one), &chain(2_000, other)), shared);
+            prop_assert_eq!(common_prefix_len(&chain(1_000, len_a), &chain(2_000, len_b)), shared);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The router's view of a model's workers: load, speed, cached prefixes, health and admission thresholds.
+//! The router's view of a model's workers: load, speed, cached prefixes, health and admission
+//! thresholds.
 
 pub mod admission;
 pub mod step_time_model;

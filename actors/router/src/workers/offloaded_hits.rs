@@ -1,101 +1,102 @@
-//! What a worker has of a prompt on its slower tiers, and what it brings to the device from there, or reads there for a peer.
+//! Prefix hits in a worker's offload tiers and the time to read them.
 //!
-//! Found by [`crate::core::model_router`] in the index's answer, priced by the cost of [`crate::policy`] with the rates that the worker
-//! reports. The worker decides by the same comparison when the request is there: what is computed sooner is not loaded.
-//! Pure. Assumed: a chain lies on the device first, then in the host's memory, then on disk, for its ends are evicted first.
+//! Reading `n` blocks takes `n * host_ms` milliseconds from host memory and
+//! `disk_wait_ms + n * disk_ms` from disk. A tier is onboarded only if that beats recomputation;
+//! workers apply the same rule. Prefixes are evicted tail first, so blocks are assumed to be in
+//! device, host, disk order.
 
 use starling_protocol::load::TierRates;
 
-/// Blocks that follow those on the device.
+/// The lengths in blocks of a cached prefix's consecutive segments, by tier.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Below {
-    /// Leading blocks on the device when these were counted.
+pub struct OffloadedHits {
+    /// Leading blocks on the device.
     pub device: u32,
-    /// Of those that follow: in the host's memory.
+    /// Subsequent blocks in host memory.
     pub host: u32,
-    /// Of those that follow: on disk alone.
+    /// Subsequent blocks only on disk.
     pub disk: u32,
 }
 
-/// What is brought from the slower tiers because that is sooner than computing it.
+/// The offloaded blocks that are faster to onboard than to recompute.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Load {
-    /// Blocks.
+pub struct OnboardPlan {
+    /// The number of blocks to onboard.
     pub blocks: u32,
-    /// How long that takes, milliseconds; less than computing them.
-    pub ms: f64,
+    /// The predicted onboarding time.
+    pub duration_ms: f64,
 }
 
-/// What a worker reads from its slower tiers to give it to another one.
+/// The offload-tier reads needed to serve a peer's pull.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Reads {
-    /// Blocks from the host's memory.
+pub struct TierReads {
+    /// Blocks from host memory.
     pub host: u32,
     /// Blocks from disk.
     pub disk: u32,
-    /// How long it is until the first of them is there, milliseconds.
+    /// Latency until the first block is read.
     pub wait_ms: f64,
-    /// How long they take from then on, milliseconds; those that are there move meanwhile.
-    pub ms: f64,
+    /// Read time after the initial latency, which overlaps with the transfer.
+    pub duration_ms: f64,
 }
 
-impl Below {
-    /// Whether there is anything.
+impl OffloadedHits {
+    /// Returns whether any block is in an offload tier.
     #[must_use]
-    pub fn any(&self) -> bool {
+    pub fn has_blocks(&self) -> bool {
         self.host | self.disk > 0
     }
 
-    /// What is left of it once so many leading blocks are on the device, or come there from elsewhere.
+    /// Returns the segments once the first `hits` blocks are on the device.
     #[must_use]
-    pub fn after(self, hits: u32) -> Self {
-        let gone = hits.saturating_sub(self.device);
-        let disk = self.disk.saturating_sub(gone.saturating_sub(self.host));
-        Self { device: self.device.max(hits), host: self.host.saturating_sub(gone), disk }
+    pub fn with_device_hits(self, hits: u32) -> Self {
+        let promoted = hits.saturating_sub(self.device);
+        let disk = self.disk.saturating_sub(promoted.saturating_sub(self.host));
+        Self { device: self.device.max(hits), host: self.host.saturating_sub(promoted), disk }
     }
 
-    /// Leading blocks up to which the device, the host's memory and the disk reach, each with those before it.
+    /// Returns the cumulative prefix lengths through the device, host and disk tiers.
     #[must_use]
     pub fn depths(self) -> [u32; 3] {
         let host = self.device.saturating_add(self.host);
         [self.device, host, host.saturating_add(self.disk)]
     }
 
-    /// What is read to give the blocks between these two numbers of leading blocks.
+    /// Returns the reads needed to send blocks `from..to`.
     #[must_use]
-    pub fn reads(self, rates: TierRates, from: u32, to: u32) -> Reads {
+    pub fn plan_reads(self, rates: TierRates, from: u32, to: u32) -> TierReads {
         let [device, host, disk] = self.depths();
         let between = |first: u32, last: u32| last.min(to).saturating_sub(first.max(from));
         let (host, disk) = (between(device, host), between(host, disk));
-        // A rate of what is not read counts for nothing, be it no number.
-        let of = |blocks: u32, ms: f64| if blocks > 0 { ms } else { 0.0 };
-        let ms = f64::from(host) * of(host, rates.host_ms) + f64::from(disk) * of(disk, rates.disk_ms);
-        Reads { host, disk, wait_ms: of(disk, rates.disk_wait_ms), ms }
+        // Ignore the rate of an unused tier, which may be NaN.
+        let if_read = |blocks: u32, duration_ms: f64| if blocks > 0 { duration_ms } else { 0.0 };
+        let duration_ms = f64::from(host) * if_read(host, rates.host_ms) + f64::from(disk) * if_read(disk, rates.disk_ms);
+        TierReads { host, disk, wait_ms: if_read(disk, rates.disk_wait_ms), duration_ms }
     }
 
-    /// The larger of two ranks' accounts, as far as they reach.
+    /// Returns the hits with the longer total prefix.
     #[must_use]
-    pub fn larger(self, other: Self) -> Self {
-        let reach = |of: &Self| of.device.saturating_add(of.host).saturating_add(of.disk);
-        if reach(&other) > reach(&self) { other } else { self }
+    pub fn longer(self, other: Self) -> Self {
+        let total_depth = |hits: &Self| hits.device.saturating_add(hits.host).saturating_add(hits.disk);
+        if total_depth(&other) > total_depth(&self) { other } else { self }
     }
 
-    /// Which of it is worth bringing, at most `blocks_max`, where computing a block takes `block_ms`. Each tier counts on its
-    /// own: what is slower than computing is left where it is.
+    /// Plans to onboard up to `max_blocks`, using each tier only if it beats recomputing at
+    /// `block_ms` per block.
     #[must_use]
-    pub fn load(self, rates: TierRates, block_ms: f64, blocks_max: u32) -> Load {
-        let host = self.host.min(blocks_max);
-        let disk = self.disk.min(blocks_max - host);
-        let mut load = Load::default();
-        let mut bring = |blocks: u32, ms: f64| {
-            // A rate that is no number compares as not worth it.
-            if blocks > 0 && ms >= 0.0 && ms < f64::from(blocks) * block_ms {
-                load = Load { blocks: load.blocks + blocks, ms: load.ms + ms };
+    pub fn plan_onboard(self, rates: TierRates, block_ms: f64, max_blocks: u32) -> OnboardPlan {
+        let host = self.host.min(max_blocks);
+        let disk = self.disk.min(max_blocks - host);
+        let mut plan = OnboardPlan::default();
+        let mut add_if_faster = |blocks: u32, duration_ms: f64| {
+            // A NaN rate fails the comparison.
+            if blocks > 0 && duration_ms >= 0.0 && duration_ms < f64::from(blocks) * block_ms {
+                plan = OnboardPlan { blocks: plan.blocks + blocks, duration_ms: plan.duration_ms + duration_ms };
             }
         };
-        bring(host, f64::from(host) * rates.host_ms);
-        bring(disk, rates.disk_wait_ms + f64::from(disk) * rates.disk_ms);
-        load
+        add_if_faster(host, f64::from(host) * rates.host_ms);
+        add_if_faster(disk, rates.disk_wait_ms + f64::from(disk) * rates.disk_ms);
+        plan
     }
 }
 
@@ -108,70 +109,69 @@ mod tests {
     const RATES: TierRates = TierRates { host_ms: 0.1, disk_ms: 1.0, disk_wait_ms: 5.0, lends: true };
 
     #[test]
-    fn what_is_computed_sooner_is_not_loaded() {
-        let both = Below { device: 4, host: 10, disk: 20 };
-        assert_eq!(both.load(RATES, 2.0, 99), Load { blocks: 30, ms: 1.0 + 25.0 });
-        assert_eq!(both.load(RATES, 1.1, 99), Load { blocks: 10, ms: 1.0 }, "25 ms of reading beside 22 of computing");
-        assert_eq!(both.load(RATES, 0.05, 99), Load::default());
-        assert_eq!(both.load(TierRates { disk_wait_ms: 60_000.0, ..RATES }, 2.0, 99).blocks, 10, "the disk hangs");
-        assert_eq!(both.load(TierRates { host_ms: f64::NAN, ..RATES }, 2.0, 99).blocks, 20);
-        assert_eq!(both.load(RATES, 2.0, 12), Load { blocks: 10, ms: 1.0 }, "two blocks are not worth a read");
+    fn tiers_slower_than_prefill_are_skipped() {
+        let hits = OffloadedHits { device: 4, host: 10, disk: 20 };
+        assert_eq!(hits.plan_onboard(RATES, 2.0, 99), OnboardPlan { blocks: 30, duration_ms: 1.0 + 25.0 });
+        assert_eq!(hits.plan_onboard(RATES, 1.1, 99), OnboardPlan { blocks: 10, duration_ms: 1.0 }, "reading takes 25 ms but recomputing 22 ms");
+        assert_eq!(hits.plan_onboard(RATES, 0.05, 99), OnboardPlan::default());
+        assert_eq!(hits.plan_onboard(TierRates { disk_wait_ms: 60_000.0, ..RATES }, 2.0, 99).blocks, 10, "the disk hangs");
+        assert_eq!(hits.plan_onboard(TierRates { host_ms: f64::NAN, ..RATES }, 2.0, 99).blocks, 20);
+        assert_eq!(hits.plan_onboard(RATES, 2.0, 12), OnboardPlan { blocks: 10, duration_ms: 1.0 }, "two blocks are not worth a read");
     }
 
     #[test]
-    fn what_is_given_is_read_where_it_lies_and_what_the_other_has_is_not_read() {
-        let both = Below { device: 4, host: 10, disk: 20 };
-        assert_eq!(both.depths(), [4, 14, 34]);
-        assert_eq!(both.reads(RATES, 0, 4), Reads::default());
-        assert_eq!(both.reads(RATES, 0, 14), Reads { host: 10, disk: 0, wait_ms: 0.0, ms: 1.0 });
-        assert_eq!(both.reads(RATES, 9, 34), Reads { host: 5, disk: 20, wait_ms: 5.0, ms: 0.5 + 20.0 });
-        assert_eq!(both.reads(RATES, 20, 30), Reads { host: 0, disk: 10, wait_ms: 5.0, ms: 10.0 });
-        assert_eq!(both.reads(RATES, 30, 9), Reads::default());
+    fn reads_cover_only_requested_range() {
+        let hits = OffloadedHits { device: 4, host: 10, disk: 20 };
+        assert_eq!(hits.depths(), [4, 14, 34]);
+        assert_eq!(hits.plan_reads(RATES, 0, 4), TierReads::default());
+        assert_eq!(hits.plan_reads(RATES, 0, 14), TierReads { host: 10, disk: 0, wait_ms: 0.0, duration_ms: 1.0 });
+        assert_eq!(hits.plan_reads(RATES, 9, 34), TierReads { host: 5, disk: 20, wait_ms: 5.0, duration_ms: 0.5 + 20.0 });
+        assert_eq!(hits.plan_reads(RATES, 20, 30), TierReads { host: 0, disk: 10, wait_ms: 5.0, duration_ms: 10.0 });
+        assert_eq!(hits.plan_reads(RATES, 30, 9), TierReads::default());
     }
 
     #[test]
-    fn what_is_on_the_device_by_then_is_not_loaded() {
-        let both = Below { device: 4, host: 10, disk: 20 };
-        assert_eq!(both.after(3), both);
-        assert_eq!(both.after(9), Below { device: 9, host: 5, disk: 20 });
-        assert_eq!(both.after(16), Below { device: 16, host: 0, disk: 18 });
-        assert!(!both.after(34).any() && !both.after(u32::MAX).any());
-        assert_eq!(both.larger(Below { device: 33, ..Below::default() }), both);
-        assert_eq!(Below::default().larger(both), both);
+    fn device_hits_reduce_offloaded_hits() {
+        let hits = OffloadedHits { device: 4, host: 10, disk: 20 };
+        assert_eq!(hits.with_device_hits(3), hits);
+        assert_eq!(hits.with_device_hits(9), OffloadedHits { device: 9, host: 5, disk: 20 });
+        assert_eq!(hits.with_device_hits(16), OffloadedHits { device: 16, host: 0, disk: 18 });
+        assert!(!hits.with_device_hits(34).has_blocks() && !hits.with_device_hits(u32::MAX).has_blocks());
+        assert_eq!(hits.longer(OffloadedHits { device: 33, ..OffloadedHits::default() }), hits);
+        assert_eq!(OffloadedHits::default().longer(hits), hits);
     }
 
     proptest! {
-        /// Loading never costs more than computing the same; more blocks never save less; nor does a faster tier.
         #[test]
-        fn a_load_only_ever_saves(
-            (device, host, disk, more) in (0u32..40, 0u32..200, 0u32..200, 0u32..50),
+        fn onboarding_savings_are_non_negative_and_monotonic(
+            (device, host, disk, extra) in (0u32..40, 0u32..200, 0u32..200, 0u32..50),
             (host_ms, disk_ms, wait, block_ms) in (0.0f64..5.0, 0.0f64..20.0, 0.0f64..2_000.0, 0.0f64..10.0),
-            most in 0u32..500,
+            max_blocks in 0u32..500,
         ) {
             let rates = TierRates { host_ms, disk_ms, disk_wait_ms: wait, lends: true };
-            let saved = |below: Below, rates, most| {
-                let load = below.load(rates, block_ms, most);
-                assert!(load.blocks <= most && load.blocks <= below.host + below.disk);
-                f64::from(load.blocks) * block_ms - load.ms
+            let saved = |offloaded: OffloadedHits, rates, max_blocks| {
+                let plan = offloaded.plan_onboard(rates, block_ms, max_blocks);
+                assert!(plan.blocks <= max_blocks && plan.blocks <= offloaded.host + offloaded.disk);
+                f64::from(plan.blocks) * block_ms - plan.duration_ms
             };
-            let below = Below { device, host, disk };
-            let now = saved(below, rates, most);
-            prop_assert!(now >= 0.0);
-            let (on_disk, in_memory) = (Below { disk: disk + more, ..below }, Below { host: host + more, ..below });
-            prop_assert!(saved(on_disk, rates, most) >= now - 1e-9);
-            prop_assert!(saved(in_memory, rates, u32::MAX) >= saved(below, rates, u32::MAX) - 1e-9);
+            let offloaded = OffloadedHits { device, host, disk };
+            let baseline = saved(offloaded, rates, max_blocks);
+            prop_assert!(baseline >= 0.0);
+            let (on_disk, in_memory) = (OffloadedHits { disk: disk + extra, ..offloaded }, OffloadedHits { host: host + extra, ..offloaded });
+            prop_assert!(saved(on_disk, rates, max_blocks) >= baseline - 1e-9);
+            prop_assert!(saved(in_memory, rates, u32::MAX) >= saved(offloaded, rates, u32::MAX) - 1e-9);
             let faster =
                 TierRates { host_ms: host_ms / 2.0, disk_ms: disk_ms / 2.0, disk_wait_ms: wait / 2.0, lends: true };
-            prop_assert!(saved(below, faster, most) >= now - 1e-9);
-            let later = below.after(device + more);
-            prop_assert!(later.device + later.host + later.disk == (device + host + disk).max(device + more));
-            // Read in two parts it is the same blocks, and the same again once a part of it is on the device.
-            let (end, cut) = (below.depths()[2], (device + more).min(below.depths()[2]));
-            let (whole, parts) = (below.reads(rates, 0, end), [below.reads(rates, 0, cut), below.reads(rates, cut, end)]);
+            prop_assert!(saved(offloaded, faster, max_blocks) >= baseline - 1e-9);
+            let promoted = offloaded.with_device_hits(device + extra);
+            prop_assert!(promoted.device + promoted.host + promoted.disk == (device + host + disk).max(device + extra));
+            // Splitting a read or promoting its first part does not change which blocks are read.
+            let (end, split) = (offloaded.depths()[2], (device + extra).min(offloaded.depths()[2]));
+            let (whole, parts) = (offloaded.plan_reads(rates, 0, end), [offloaded.plan_reads(rates, 0, split), offloaded.plan_reads(rates, split, end)]);
             prop_assert_eq!(whole.host + whole.disk, host + disk);
             prop_assert_eq!(parts[0].host + parts[1].host, host);
             prop_assert_eq!(parts[0].disk + parts[1].disk, disk);
-            prop_assert_eq!(later.reads(rates, cut, end), parts[1]);
+            prop_assert_eq!(promoted.plan_reads(rates, split, end), parts[1]);
         }
     }
 }

@@ -1,21 +1,20 @@
 //! A compact snapshot of per-worker prefix cache hits for a queued request.
 
-use super::offloaded_hits::Below;
+use super::offloaded_hits::OffloadedHits;
 
-/// What workers hold of a prompt, as the prefix index said at one moment, in as few bytes as possible: one that waits keeps it for a
-/// while.
+/// The result of one prefix index lookup, stored sparsely.
 #[derive(Debug, Default)]
-pub struct Hits {
-    /// Slot and leading blocks on its device.
-    pub(crate) hits: Vec<(u32, u32)>,
-    /// Slot and what it has on slower tiers.
-    pub(crate) below: Vec<(u32, Below)>,
+pub struct PrefixHits {
+    /// Slots and their device hits in blocks.
+    pub(crate) device: Vec<(u32, u32)>,
+    /// Slots and their offload-tier hits.
+    pub(crate) offloaded: Vec<(u32, OffloadedHits)>,
 }
 
-impl Hits {
-    /// How many workers hold some of it.
+impl PrefixHits {
+    /// Returns the number of workers with a hit.
     #[must_use]
-    pub fn workers(&self) -> usize {
-        self.hits.len()
+    pub fn num_workers(&self) -> usize {
+        self.device.len()
     }
 }

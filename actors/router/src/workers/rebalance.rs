@@ -1,99 +1,99 @@
-//! Whether a running request should go on at another worker, because its own has become much slower than the others.
+//! Decides when to migrate running requests off a slow worker.
 //!
-//! Called by [`crate::core::model_router`] now and then with what every worker takes for its next step. A worker is left only when it has
-//! been slower than the best place by [`GAIN`] for [`HOLD`], and until it is slower by less than [`ENOUGH`]; one request at a
-//! time, one each [`EVERY`]. Below that gain nothing moves. Pure. Never: chooses a worker without room, or one that waits itself.
+//! A worker is overloaded if it has waiting sequences or its step time is [`START_RATIO`] times
+//! that of the best target. After [`STABILIZATION_WINDOW`], one request migrates per
+//! [`MIGRATION_INTERVAL`] until the overload ends, with hysteresis down to [`STOP_RATIO`]. Targets
+//! must have a free batch slot and no waiting sequences.
 
 use std::time::Duration;
 
 use super::table::Slot;
 
-/// A step there, with one sequence more, must be shorter by this factor than a step here.
-pub const GAIN: f64 = 2.0;
-/// Once requests leave, they do until this factor is left.
-pub const ENOUGH: f64 = 1.3;
-/// And shorter by so many milliseconds: below it nobody feels it.
-pub const GAIN_MS: f64 = 5.0;
-/// How long it must have been so: a long prompt passes.
-pub const HOLD: Duration = Duration::from_secs(3);
-/// Between two requests that are asked to leave.
-pub const EVERY: Duration = Duration::from_millis(500);
+/// The ratio of source to target step time at which a worker becomes overloaded.
+pub const START_RATIO: f64 = 2.0;
+/// The ratio below which a worker stops being overloaded.
+pub const STOP_RATIO: f64 = 1.3;
+/// The smallest step time reduction that justifies a migration.
+pub const MIN_GAIN_MS: f64 = 5.0;
+/// How long an overload must last, so that one long prefill does not trigger migration.
+pub const STABILIZATION_WINDOW: Duration = Duration::from_secs(3);
+/// The minimum time between migrations.
+pub const MIGRATION_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long steps take at one worker.
+/// A worker's predicted step time and load.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Pace {
-    /// Who.
+pub struct StepEstimate {
+    /// The worker's slot.
     pub slot: Slot,
-    /// Its next step, milliseconds.
+    /// The duration of the next step.
     pub step_ms: f64,
-    /// The same with one sequence more.
-    pub more_ms: f64,
-    /// Sequences in its batch.
+    /// The duration of the next step with one more sequence.
+    pub step_ms_with_extra_seq: f64,
+    /// Sequences in the batch.
     pub running: u32,
-    /// Sequences that wait for a place there.
+    /// Sequences waiting for a batch slot.
     pub waiting: u32,
-    /// It may be given a running request.
-    pub takes: bool,
+    /// Whether the worker can be a migration target.
+    pub accepts_migration: bool,
 }
 
-/// One request of `from` should go on at `to`.
+/// A proposal to migrate one request.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Shift {
-    /// The slow one.
-    pub from: Slot,
-    /// The best place.
-    pub to: Slot,
-    /// A step of `from`, milliseconds.
-    pub from_ms: f64,
-    /// A step of `to` with that request, milliseconds.
-    pub to_ms: f64,
+pub struct RebalancePlan {
+    /// The overloaded worker.
+    pub source: Slot,
+    /// The fastest available worker.
+    pub target: Slot,
+    /// The source's current step time.
+    pub source_step_ms: f64,
+    /// The target's step time including the migrated request.
+    pub target_step_ms: f64,
 }
 
-/// What was seen so far.
+/// Detects sustained overload and rate-limits migrations.
 #[derive(Debug, Default)]
-pub struct Balance {
-    /// Since when a worker is too slow; by slot.
-    since: Vec<Option<Duration>>,
-    last: Option<Duration>,
+pub struct Rebalancer {
+    /// Indexed by slot.
+    overloaded_since: Vec<Option<Duration>>,
+    last_migration: Option<Duration>,
 }
 
-impl Balance {
-    /// Looks at all workers; whom a request should leave now, if anyone.
-    pub fn look(&mut self, paces: &[Pace], now: Duration) -> Option<Shift> {
-        let width = paces.iter().map(|pace| pace.slot + 1).max().unwrap_or(0);
-        self.since.resize(width, None);
-        let mut worst: Option<Shift> = None;
-        for pace in paces {
-            let shift = best(paces, pace).filter(|shift| self.slow(pace, shift));
-            let since = &mut self.since[pace.slot];
-            let Some(shift) = shift else {
-                *since = None;
+impl Rebalancer {
+    /// Returns a migration off the slowest overloaded worker, if one is due.
+    pub fn evaluate(&mut self, estimates: &[StepEstimate], now: Duration) -> Option<RebalancePlan> {
+        let num_slots = estimates.iter().map(|estimate| estimate.slot + 1).max().unwrap_or(0);
+        self.overloaded_since.resize(num_slots, None);
+        let mut worst: Option<RebalancePlan> = None;
+        for estimate in estimates {
+            let plan = best_target(estimates, estimate).filter(|plan| self.is_overloaded(estimate, plan));
+            let overloaded_since = &mut self.overloaded_since[estimate.slot];
+            let Some(plan) = plan else {
+                *overloaded_since = None;
                 continue;
             };
-            let held = now.saturating_sub(*since.get_or_insert(now)) >= HOLD;
-            if held && worst.is_none_or(|known| shift.from_ms > known.from_ms) {
-                worst = Some(shift);
+            let is_sustained = now.saturating_sub(*overloaded_since.get_or_insert(now)) >= STABILIZATION_WINDOW;
+            if is_sustained && worst.is_none_or(|worst| plan.source_step_ms > worst.source_step_ms) {
+                worst = Some(plan);
             }
         }
-        if self.last.is_some_and(|last| now.saturating_sub(last) < EVERY) {
+        if self.last_migration.is_some_and(|last_migration| now.saturating_sub(last_migration) < MIGRATION_INTERVAL) {
             return None;
         }
-        self.last = worst.map_or(self.last, |_| Some(now));
+        self.last_migration = worst.map_or(self.last_migration, |_| Some(now));
         worst
     }
 
-    fn slow(&self, pace: &Pace, shift: &Shift) -> bool {
-        let gain = if self.since[pace.slot].is_some() { ENOUGH } else { GAIN };
-        let queue = pace.waiting > 0;
-        pace.running > 1 && (queue || (shift.from_ms >= shift.to_ms * gain && shift.from_ms - shift.to_ms >= GAIN_MS))
+    fn is_overloaded(&self, estimate: &StepEstimate, plan: &RebalancePlan) -> bool {
+        let min_ratio = if self.overloaded_since[estimate.slot].is_some() { STOP_RATIO } else { START_RATIO };
+        let has_backlog = estimate.waiting > 0;
+        estimate.running > 1 && (has_backlog || (plan.source_step_ms >= plan.target_step_ms * min_ratio && plan.source_step_ms - plan.target_step_ms >= MIN_GAIN_MS))
     }
 }
 
-/// The place where one of its requests would go on best.
-fn best(paces: &[Pace], of: &Pace) -> Option<Shift> {
-    let others = paces.iter().filter(|other| other.slot != of.slot && other.takes && other.waiting == 0);
-    let to = others.min_by(|a, b| a.more_ms.total_cmp(&b.more_ms))?;
-    Some(Shift { from: of.slot, to: to.slot, from_ms: of.step_ms, to_ms: to.more_ms })
+fn best_target(estimates: &[StepEstimate], source: &StepEstimate) -> Option<RebalancePlan> {
+    let others = estimates.iter().filter(|other| other.slot != source.slot && other.accepts_migration && other.waiting == 0);
+    let target = others.min_by(|a, b| a.step_ms_with_extra_seq.total_cmp(&b.step_ms_with_extra_seq))?;
+    Some(RebalancePlan { source: source.slot, target: target.slot, source_step_ms: source.step_ms, target_step_ms: target.step_ms_with_extra_seq })
 }
 
 #[cfg(test)]
@@ -102,76 +102,75 @@ mod tests {
 
     use super::*;
 
-    fn pace(slot: Slot, running: u32) -> Pace {
+    fn estimate(slot: Slot, running: u32) -> StepEstimate {
         let step = |running: u32| 8.0 + 4.0 * f64::from(running);
-        Pace { slot, step_ms: step(running), more_ms: step(running + 1), running, waiting: 0, takes: running < 16 }
+        StepEstimate { slot, step_ms: step(running), step_ms_with_extra_seq: step(running + 1), running, waiting: 0, accepts_migration: running < 16 }
     }
 
-    fn at(ms: u64) -> Duration {
+    fn millis(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
     #[test]
-    fn a_slow_worker_is_left_after_a_while_one_request_at_a_time_until_it_is_not_much_slower() {
-        let (mut balance, mut running) = (Balance::default(), [12u32, 1]);
-        let mut moves = Vec::new();
+    fn migrates_one_request_at_a_time_until_stop_ratio() {
+        let (mut rebalancer, mut running) = (Rebalancer::default(), [12u32, 1]);
+        let mut migration_times = Vec::new();
         for tick in 0..100u64 {
-            let paces = [pace(0, running[0]), pace(1, running[1])];
-            if let Some(shift) = balance.look(&paces, at(tick * 100)) {
-                assert_eq!((shift.from, shift.to), (0, 1));
+            let estimates = [estimate(0, running[0]), estimate(1, running[1])];
+            if let Some(plan) = rebalancer.evaluate(&estimates, millis(tick * 100)) {
+                assert_eq!((plan.source, plan.target), (0, 1));
                 running = [running[0] - 1, running[1] + 1];
-                moves.push(tick * 100);
+                migration_times.push(tick * 100);
             }
         }
-        assert_eq!(running, [8, 5], "a step of 40 ms beside one of 32");
-        assert!(moves[0] >= 3_000, "{moves:?}");
-        assert!(moves.windows(2).all(|pair| pair[1] - pair[0] >= 500), "{moves:?}");
+        assert_eq!(running, [8, 5], "40 ms vs. 32 ms is below the stop ratio");
+        assert!(migration_times[0] >= 3_000, "{migration_times:?}");
+        assert!(migration_times.windows(2).all(|pair| pair[1] - pair[0] >= 500), "{migration_times:?}");
     }
 
     #[test]
-    fn below_the_gain_and_for_a_moment_nothing_moves() {
-        let mut balance = Balance::default();
+    fn small_or_transient_imbalance_is_ignored() {
+        let mut rebalancer = Rebalancer::default();
         for tick in 0..100u64 {
-            assert_eq!(balance.look(&[pace(0, 7), pace(1, 3)], at(tick * 100)), None, "36 ms beside 24");
+            assert_eq!(rebalancer.evaluate(&[estimate(0, 7), estimate(1, 3)], millis(tick * 100)), None, "36 ms vs. 24 ms is below the start ratio");
         }
         for tick in 100..200u64 {
-            // A long prompt comes and goes.
-            let busy = Pace { step_ms: if tick % 20 < 10 { 400.0 } else { 16.0 }, ..pace(0, 2) };
-            assert_eq!(balance.look(&[busy, pace(1, 1)], at(tick * 100)), None);
+            // Periodic long prefills.
+            let busy = StepEstimate { step_ms: if tick % 20 < 10 { 400.0 } else { 16.0 }, ..estimate(0, 2) };
+            assert_eq!(rebalancer.evaluate(&[busy, estimate(1, 1)], millis(tick * 100)), None);
         }
     }
 
     #[test]
-    fn who_waits_for_a_place_is_let_in_and_a_full_worker_gets_nothing() {
-        let queue = Pace { waiting: 3, ..pace(0, 16) };
-        let mut balance = Balance::default();
-        let slow = Pace { step_ms: 60.0, more_ms: 64.0, ..pace(1, 4) };
-        let seen: Vec<_> = (0..40u64).filter_map(|tick| balance.look(&[queue, slow], at(tick * 100))).collect();
-        assert!(!seen.is_empty(), "its steps are no shorter there, but others wait here");
-        let mut balance = Balance::default();
-        let full = pace(1, 16);
-        assert!((0..40u64).all(|tick| balance.look(&[queue, full], at(tick * 100)).is_none()));
+    fn backlog_triggers_migration_unless_target_is_full() {
+        let backlogged = StepEstimate { waiting: 3, ..estimate(0, 16) };
+        let mut rebalancer = Rebalancer::default();
+        let slow = StepEstimate { step_ms: 60.0, step_ms_with_extra_seq: 64.0, ..estimate(1, 4) };
+        let plans: Vec<_> = (0..40u64).filter_map(|tick| rebalancer.evaluate(&[backlogged, slow], millis(tick * 100))).collect();
+        assert!(!plans.is_empty(), "a backlog should trigger migration even to a slow target");
+        let mut rebalancer = Rebalancer::default();
+        let full = estimate(1, 16);
+        assert!((0..40u64).all(|tick| rebalancer.evaluate(&[backlogged, full], millis(tick * 100)).is_none()));
     }
 
     proptest! {
-        /// Whatever is seen: nobody is left for a worker without room or for himself, and not more often than may be.
         #[test]
-        fn a_shift_has_a_place_and_keeps_to_the_budget(
-            seen in proptest::collection::vec((1u64..400, proptest::collection::vec((0u32..20, 0u32..3), 1..6)), 1..80),
+        fn migrations_have_valid_targets_and_respect_interval(
+            samples in proptest::collection::vec((1u64..400, proptest::collection::vec((0u32..20, 0u32..3), 1..6)), 1..80),
         ) {
-            let (mut balance, mut now, mut last) = (Balance::default(), 0, None);
-            for (after, workers) in seen {
-                now += after;
-                let paces: Vec<Pace> = workers
+            let (mut rebalancer, mut now, mut last_migration) = (Rebalancer::default(), 0, None);
+            for (elapsed_ms, workers) in samples {
+                now += elapsed_ms;
+                let estimates: Vec<StepEstimate> = workers
                     .iter()
                     .enumerate()
-                    .map(|(slot, (running, waiting))| Pace { waiting: *waiting, ..pace(slot, *running) })
+                    .map(|(slot, (running, waiting))| StepEstimate { waiting: *waiting, ..estimate(slot, *running) })
                     .collect();
-                let Some(shift) = balance.look(&paces, at(now)) else { continue };
-                let to = paces[shift.to];
-                prop_assert!(shift.from != shift.to && to.takes && to.waiting == 0 && paces[shift.from].running > 1);
-                prop_assert!(last.is_none_or(|last| now - last >= 500));
-                last = Some(now);
+                let Some(plan) = rebalancer.evaluate(&estimates, millis(now)) else { continue };
+                let target = estimates[plan.target];
+                prop_assert!(plan.source != plan.target && target.accepts_migration && target.waiting == 0 && estimates[plan.source].running > 1);
+                prop_assert!(last_migration.is_none_or(|last_migration| now - last_migration >= 500));
+                last_migration = Some(now);
             }
         }
     }

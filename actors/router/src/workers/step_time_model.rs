@@ -1,36 +1,41 @@
-//! How fast this worker's engine is, learned from its own steps. Pure.
+//! Learns an engine's step time by exponentially weighted least squares.
 //!
-//! Called by the engine thread after each step; routers read the result in load reports. A step is taken to last
-//! `step + decode · d` for d sampled tokens, and `more + prefill · p` besides when it computes p prompt tokens. Steps without a
-//! prompt teach the first line, what the others take beyond it the second: each the least squares of its last steps. `more` is
-//! not told, as it is paid wherever a prompt goes; without it the many short prompts of conversations would make a token, and
-//! so every cached prefix, seem ten times as dear as it is. A line is right after some ten steps, however far the
-//! prior was: were it not, workers that have had much to do would look faster than equal ones that have not.
+//! For a step that samples `d` tokens and prefills `p`, in milliseconds:
+//!
+//! ```text
+//! decode  = step_ms + decode_ms_per_sequence * d
+//! prefill = overhead + prefill_ms_per_token * p    (0 if p = 0)
+//! ```
+//!
+//! Decode-only steps fit the first line, and the residuals of the other steps fit the second.
+//! `overhead` is not reported because every worker pays it, but without it short prompts would
+//! inflate the per-token rate tenfold. The fit converges within tens of steps, so busy workers do
+//! not look faster than identical idle ones.
 
 use std::time::Duration;
 
-use starling_protocol::load::Rates;
+use starling_protocol::load::StepRates;
 
-/// Steps of one kind that count; older ones fade.
-const MEMORY: f64 = 256.0;
+/// The effective number of samples in each regression.
+const WINDOW_STEPS: f64 = 256.0;
 
-/// What one step did.
+/// Measurements of one engine step.
 #[derive(Debug, Clone, Copy)]
-pub struct StepFacts {
-    /// How long it took.
-    pub took: Duration,
-    /// Prompt tokens it computed.
-    pub prefilled: u64,
-    /// Tokens it sampled.
-    pub sampled: u64,
+pub struct StepSample {
+    /// The step's elapsed time.
+    pub duration: Duration,
+    /// Prompt tokens computed.
+    pub prefill_tokens: u64,
+    /// Output tokens sampled.
+    pub sampled_tokens: u64,
 }
 
-/// Steps before the rates are told to anybody.
-const STEPS_MIN: u32 = 50;
+/// Steps required before rates are reported.
+const MIN_STEPS: u32 = 50;
 
-/// A straight line through points, older ones fading.
+/// Exponentially decayed sums for a least-squares fit.
 #[derive(Debug, Default)]
-struct Line {
+struct LinearRegression {
     weight: f64,
     x: f64,
     y: f64,
@@ -38,74 +43,74 @@ struct Line {
     xy: f64,
 }
 
-impl Line {
-    fn learn(&mut self, x: f64, y: f64) {
-        let keep = 1.0 - 1.0 / MEMORY;
-        self.weight = self.weight * keep + 1.0;
-        self.x = self.x * keep + x;
-        self.y = self.y * keep + y;
-        self.xx = self.xx * keep + x * x;
-        self.xy = self.xy * keep + x * y;
+impl LinearRegression {
+    fn observe(&mut self, x: f64, y: f64) {
+        let decay = 1.0 - 1.0 / WINDOW_STEPS;
+        self.weight = self.weight * decay + 1.0;
+        self.x = self.x * decay + x;
+        self.y = self.y * decay + y;
+        self.xx = self.xx * decay + x * x;
+        self.xy = self.xy * decay + x * y;
     }
 
-    /// Where it begins and how steep it is, neither below zero. Points that all lie at one x say nothing of that: they are
-    /// then taken to lie on a line of this steepness, given their means.
-    fn fit(&self, guess: impl Fn(f64, f64) -> f64) -> (f64, f64) {
+    /// Returns the non-negative intercept and slope. The slope is regularized toward
+    /// `prior_slope(mean_x, mean_y)`, which dominates when `x` barely varies.
+    fn fit(&self, prior_slope: impl Fn(f64, f64) -> f64) -> (f64, f64) {
         if self.weight <= 0.0 {
             return (0.0, 0.0);
         }
         let (x, y) = (self.x / self.weight, self.y / self.weight);
         let variance = (self.xx / self.weight - x * x).max(0.0);
         let covariance = self.xy / self.weight - x * y;
-        // As much evidence as a spread of a twentieth of the mean.
-        let doubt = (x / 20.0).powi(2).max(1e-9);
-        let slope = ((covariance + doubt * guess(x, y)) / (variance + doubt)).max(0.0);
-        let begin = y - slope * x;
-        if begin >= 0.0 { (begin, slope) } else { (0.0, (self.xy / self.xx.max(1e-9)).max(0.0)) }
+        // The prior weighs as much as a standard deviation of 5% of the mean.
+        let prior_weight = (x / 20.0).powi(2).max(1e-9);
+        let slope = ((covariance + prior_weight * prior_slope(x, y)) / (variance + prior_weight)).max(0.0);
+        let intercept = y - slope * x;
+        if intercept >= 0.0 { (intercept, slope) } else { (0.0, (self.xy / self.xx.max(1e-9)).max(0.0)) }
     }
 }
 
-/// Rates, moving with every step.
+/// An online estimator of an engine's prefill and decode rates.
 #[derive(Debug, Default)]
-pub struct RateBook {
-    decoding: Line,
-    prefilling: Line,
+pub struct StepTimeModel {
+    decode: LinearRegression,
+    prefill: LinearRegression,
     steps: u32,
 }
 
-impl RateBook {
-    /// What was learned; `None` before there were enough steps.
-    pub fn rates(&self) -> Option<Rates> {
-        (self.steps >= STEPS_MIN).then(|| self.fitted())
+impl StepTimeModel {
+    /// Returns the fitted rates, or `None` until enough steps have been observed.
+    pub fn rates(&self) -> Option<StepRates> {
+        (self.steps >= MIN_STEPS).then(|| self.fit_rates())
     }
 
-    /// Learns from a step.
-    pub fn learn(&mut self, step: StepFacts) {
-        if step.prefilled == 0 && step.sampled == 0 {
+    /// Adds a sample. Empty steps are ignored.
+    pub fn observe(&mut self, step: StepSample) {
+        if step.prefill_tokens == 0 && step.sampled_tokens == 0 {
             return;
         }
         self.steps = self.steps.saturating_add(1);
         // Token counts of a step are small; the conversions are exact.
-        let (prefilled, sampled) = (step.prefilled as f64, step.sampled as f64);
-        let took = step.took.as_secs_f64() * 1_000.0;
-        if step.prefilled == 0 {
-            self.decoding.learn(sampled, took);
+        let (prefill_tokens, sampled_tokens) = (step.prefill_tokens as f64, step.sampled_tokens as f64);
+        let duration_ms = step.duration.as_secs_f64() * 1_000.0;
+        if step.prefill_tokens == 0 {
+            self.decode.observe(sampled_tokens, duration_ms);
         } else {
-            let (begin, slope) = self.decode_line();
-            self.prefilling.learn(prefilled, (took - begin - slope * sampled).max(0.0));
+            let (intercept, slope) = self.decode_line();
+            self.prefill.observe(prefill_tokens, (duration_ms - intercept - slope * sampled_tokens).max(0.0));
         }
     }
 
     fn decode_line(&self) -> (f64, f64) {
-        // Batches of one size say nothing of what a sequence adds.
-        self.decoding.fit(|_, _| 0.0)
+        // With a constant batch size, attribute all time to the intercept.
+        self.decode.fit(|_, _| 0.0)
     }
 
-    fn fitted(&self) -> Rates {
+    fn fit_rates(&self) -> StepRates {
         let (step_ms, decode_ms_per_sequence) = self.decode_line();
-        // Prompts of one length: all of their time is put down to their tokens.
-        let (_, prefill_ms_per_token) = self.prefilling.fit(|x, y| y / x.max(1.0));
-        Rates { prefill_ms_per_token, decode_ms_per_sequence, step_ms }
+        // With a constant prompt length, attribute all time to the slope.
+        let (_, prefill_ms_per_token) = self.prefill.fit(|x, y| y / x.max(1.0));
+        StepRates { prefill_ms_per_token, decode_ms_per_sequence, step_ms }
     }
 }
 
@@ -113,92 +118,92 @@ impl RateBook {
 mod tests {
     use super::*;
 
-    fn step(ms: f64, prefilled: u64, sampled: u64) -> StepFacts {
-        StepFacts { took: Duration::from_secs_f64(ms / 1_000.0), prefilled, sampled }
+    fn step(ms: f64, prefill_tokens: u64, sampled_tokens: u64) -> StepSample {
+        StepSample { duration: Duration::from_secs_f64(ms / 1_000.0), prefill_tokens, sampled_tokens }
     }
 
     #[test]
-    fn a_mix_of_steps_teaches_all_parts() {
-        let mut book = RateBook::default();
-        for at in 0..4_000u64 {
-            let (prefilled, sampled) = ((at % 3) * 100, 1 + at % 8);
-            book.learn(step(7.0 + 0.25 * prefilled as f64 + 0.5 * sampled as f64, prefilled, sampled));
+    fn mixed_steps_recover_all_rates() {
+        let mut model = StepTimeModel::default();
+        for index in 0..4_000u64 {
+            let (prefill_tokens, sampled_tokens) = ((index % 3) * 100, 1 + index % 8);
+            model.observe(step(7.0 + 0.25 * prefill_tokens as f64 + 0.5 * sampled_tokens as f64, prefill_tokens, sampled_tokens));
         }
-        let rates = book.rates().expect("enough steps");
+        let rates = model.rates().expect("enough steps");
         assert!((rates.step_ms - 7.0).abs() < 0.2, "{rates:?}");
         assert!((rates.prefill_ms_per_token - 0.25).abs() < 0.01, "{rates:?}");
         assert!((rates.decode_ms_per_sequence - 0.5).abs() < 0.05, "{rates:?}");
     }
 
-    /// A fifth of the steps compute a short follow-up, one of fifteen a long first prompt, on a machine that takes 16 ms more
-    /// for a step with any prompt in it.
-    fn conversations(book: &mut RateBook, steps: u64) {
-        for at in 0..steps {
-            let sampled = 5 + at * 7 % 15;
-            let prefilled = match at % 30 {
-                0 | 15 => 1_200 + at * 37 % 1_800,
-                1 | 7 | 11 | 16 | 21 | 26 => 50 + at * 13 % 100,
+    /// Simulates a short prompt in 1 of 5 steps and a long one in 1 of 15, with 16 ms of prefill
+    /// overhead.
+    fn run_conversations(model: &mut StepTimeModel, steps: u64) {
+        for index in 0..steps {
+            let sampled_tokens = 5 + index * 7 % 15;
+            let prefill_tokens = match index % 30 {
+                0 | 15 => 1_200 + index * 37 % 1_800,
+                1 | 7 | 11 | 16 | 21 | 26 => 50 + index * 13 % 100,
                 _ => 0,
             };
-            let more = if prefilled > 0 { 16.0 } else { 0.0 };
-            book.learn(step(6.0 + more + 0.015 * prefilled as f64 + 0.1 * sampled as f64, prefilled, sampled));
+            let overhead_ms = if prefill_tokens > 0 { 16.0 } else { 0.0 };
+            model.observe(step(6.0 + overhead_ms + 0.015 * prefill_tokens as f64 + 0.1 * sampled_tokens as f64, prefill_tokens, sampled_tokens));
         }
     }
 
     #[test]
-    fn many_short_prompts_do_not_make_a_token_dear() {
-        let mut book = RateBook::default();
-        conversations(&mut book, 1_500);
-        let rates = book.rates().expect("enough steps");
+    fn short_prompts_do_not_inflate_prefill_rate() {
+        let mut model = StepTimeModel::default();
+        run_conversations(&mut model, 1_500);
+        let rates = model.rates().expect("enough steps");
         assert!((0.0148..0.0155).contains(&rates.prefill_ms_per_token), "{rates:?}");
         assert!((rates.step_ms - 6.0).abs() < 0.3, "{rates:?}");
         assert!((rates.decode_ms_per_sequence - 0.1).abs() < 0.02, "{rates:?}");
     }
 
     #[test]
-    fn bal_a_worker_that_had_little_to_do_looks_as_fast_as_its_equals() {
-        let (mut little, mut much) = (RateBook::default(), RateBook::default());
-        conversations(&mut little, u64::from(STEPS_MIN));
-        conversations(&mut much, 5_000);
-        let (little, much) = (little.rates().expect("enough steps"), much.rates().expect("enough steps"));
-        assert_eq!(little.near(much), much, "{little:?}");
+    fn rates_converge_within_min_steps() {
+        let (mut lightly_used, mut heavily_used) = (StepTimeModel::default(), StepTimeModel::default());
+        run_conversations(&mut lightly_used, u64::from(MIN_STEPS));
+        run_conversations(&mut heavily_used, 5_000);
+        let (lightly_used, heavily_used) = (lightly_used.rates().expect("enough steps"), heavily_used.rates().expect("enough steps"));
+        assert_eq!(lightly_used.snap_to(heavily_used), heavily_used, "{lightly_used:?}");
     }
 
     #[test]
-    fn a_long_pause_between_prompts_forgets_nothing_of_them() {
-        let mut book = RateBook::default();
-        conversations(&mut book, 600);
-        let before = book.rates().expect("enough steps");
-        (0..20_000u32).for_each(|at| book.learn(step(6.0 + 0.1 * f64::from(at % 9), 0, u64::from(at % 9).max(1))));
-        let after = book.rates().expect("enough steps");
+    fn decode_steps_do_not_decay_prefill_rate() {
+        let mut model = StepTimeModel::default();
+        run_conversations(&mut model, 600);
+        let before = model.rates().expect("enough steps");
+        (0..20_000u32).for_each(|index| model.observe(step(6.0 + 0.1 * f64::from(index % 9), 0, u64::from(index % 9).max(1))));
+        let after = model.rates().expect("enough steps");
         assert!((before.prefill_ms_per_token - after.prefill_ms_per_token).abs() < 1e-9, "{before:?} {after:?}");
     }
 
     #[test]
-    fn equal_steps_are_explained_whatever_the_parts() {
-        let mut book = RateBook::default();
+    fn constant_steps_fit_total_time() {
+        let mut model = StepTimeModel::default();
         for _ in 0..500 {
-            book.learn(step(30.0, 0, 1));
+            model.observe(step(30.0, 0, 1));
         }
-        let rates = book.rates().expect("enough steps");
+        let rates = model.rates().expect("enough steps");
         assert!((rates.step_ms + rates.decode_ms_per_sequence - 30.0).abs() < 0.1, "{rates:?}");
     }
 
     #[test]
-    fn a_few_steps_are_no_knowledge() {
-        let mut book = RateBook::default();
-        (1..STEPS_MIN).for_each(|_| book.learn(step(1.0, 0, 1)));
-        assert_eq!(book.rates(), None);
-        book.learn(step(1.0, 0, 1));
-        assert!(book.rates().is_some());
+    fn no_rates_before_min_steps() {
+        let mut model = StepTimeModel::default();
+        (1..MIN_STEPS).for_each(|_| model.observe(step(1.0, 0, 1)));
+        assert_eq!(model.rates(), None);
+        model.observe(step(1.0, 0, 1));
+        assert!(model.rates().is_some());
     }
 
     #[test]
     fn rates_stay_finite_and_not_negative() {
-        let mut book = RateBook::default();
-        for (ms, prefilled, sampled) in [(0.0, 0, 0), (0.0, 1, 1_000_000), (1.0, 0, 1), (5_000.0, 1, 0), (0.0, 9, 9)] {
-            book.learn(step(ms, prefilled, sampled));
-            let rates = book.fitted();
+        let mut model = StepTimeModel::default();
+        for (ms, prefill_tokens, sampled_tokens) in [(0.0, 0, 0), (0.0, 1, 1_000_000), (1.0, 0, 1), (5_000.0, 1, 0), (0.0, 9, 9)] {
+            model.observe(step(ms, prefill_tokens, sampled_tokens));
+            let rates = model.fit_rates();
             for rate in [rates.step_ms, rates.prefill_ms_per_token, rates.decode_ms_per_sequence] {
                 assert!(rate.is_finite() && rate >= 0.0, "{rates:?}");
             }

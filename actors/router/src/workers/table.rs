@@ -1,8 +1,7 @@
-//! What a shard knows of the workers of one model, in columns: one entry a worker in each.
+//! The state of one model's workers, in struct-of-arrays layout.
 //!
-//! Written by [`crate::core::model_router`] from the directory, from load reports and from its own reservations; read by policies, which
-//! run down a column instead of gathering a row from many maps: thousands of workers are scored in microseconds.
-//! Never: decides, reads a clock. Bounds: one entry per worker; the slot of one that left is given to the next.
+//! Policies scan contiguous columns, which scores thousands of workers in microseconds. Slots of
+//! removed workers are reused.
 
 use std::collections::HashMap;
 use std::hash::Hasher;
@@ -13,57 +12,57 @@ use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 use twox_hash::XxHash3_64;
 
-use super::cost_columns::Columns;
-use super::decayed_load::Given;
-use super::decayed_load::work;
+use super::cost_columns::CostColumns;
+use super::decayed_load::DecayedLoad;
+use super::decayed_load::work_tokens;
 use crate::hash::mix;
-use super::admission::Rooms;
-use super::rate_estimate::Learned;
+use super::admission::AdmissionThresholds;
+use super::rate_estimate::MeanRates;
 use starling_protocol::constraints::Labels;
-use starling_protocol::constraints::TAINT;
-use starling_protocol::disagg::KvLink;
-use starling_protocol::disagg::Role;
-use starling_protocol::load::Rates;
+use starling_protocol::constraints::TAINT_LABEL_PREFIX;
+use starling_protocol::disagg::KvTransferRate;
+use starling_protocol::disagg::WorkerRole;
+use starling_protocol::load::StepRates;
 use starling_protocol::load::TierRates;
 
-/// A worker's place in the columns.
+/// A worker's index in the columns of a [`WorkerTable`].
 pub type Slot = usize;
 
 /// Whether a worker may be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Standing {
-    /// Nobody has this slot.
+pub enum WorkerHealth {
+    /// The slot is unused.
     #[default]
     Vacant,
-    /// Takes requests.
-    Sound,
-    /// Suspect, silent or broken off: chosen only when there is no other.
-    Doubtful,
-    /// Takes nothing new.
+    /// The worker accepts requests.
+    Healthy,
+    /// The worker is suspect, unresponsive or disconnected, and is selected only as a last resort.
+    Suspect,
+    /// The worker accepts no new requests.
     Draining,
 }
 
-/// Bounds of a worker's engine, as its card in the directory says.
+/// The engine limits and role that a worker advertises.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Places {
-    /// Sequences in its batch.
-    pub sequences: u32,
-    /// Sequences that may wait behind them.
-    pub waiting: u32,
-    /// Tokens in one step.
-    pub step_tokens: u32,
-    /// KV blocks in its pool.
-    pub blocks: u32,
-    /// What it is for.
-    pub role: Role,
+pub struct WorkerLimits {
+    /// Maximum sequences per batch; 0 if unknown.
+    pub max_num_seqs: u32,
+    /// Maximum sequences in the engine's waiting queue.
+    pub max_waiting: u32,
+    /// The token budget per step.
+    pub max_num_batched_tokens: u32,
+    /// The KV pool size in blocks; 0 if unknown.
+    pub kv_blocks: u32,
+    /// Prefill, decode or aggregated.
+    pub role: WorkerRole,
 }
 
-/// A worker's own account, as policies need it.
+/// The parts of a worker's load report that routing uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Heard {
-    /// When it came, on the shard's clock.
-    pub at: Duration,
-    /// Sequences in its batch.
+pub struct ReportedLoad {
+    /// The arrival time on the shard's clock.
+    pub received_at: Duration,
+    /// Sequences in the batch.
     pub running: u32,
     /// Sequences queued.
     pub waiting: u32,
@@ -71,380 +70,373 @@ pub struct Heard {
     pub prefill_tokens: u64,
     /// KV blocks held by live sequences.
     pub blocks_pinned: u32,
-    /// Requests that it has taken since it began: those of them that run or wait are in this account.
+    /// Requests admitted since the worker started. The report covers all admission sequence numbers
+    /// up to this.
     pub admitted: u64,
-    /// Learned rates; `None` before it has computed enough to know.
-    pub rates: Option<Rates>,
-    /// How fast blocks come to it.
-    pub link: KvLink,
-    /// How fast they come from its own slower tiers; `None` when it has none, or does not say.
+    /// Learned step rates; `None` during warmup.
+    pub rates: Option<StepRates>,
+    /// Block size and inbound bandwidth for KV transfers.
+    pub link: KvTransferRate,
+    /// Read rates of the offload tiers, if reported.
     pub tiers: Option<TierRates>,
 }
 
-/// One entry a worker in each column. Indexed by [`Slot`]; all have [`Fleet::width`] entries.
+/// Per-worker columns, each indexed by [`Slot`] and [`Self::num_slots`] long.
 #[derive(Debug, Default)]
-pub struct Fleet {
-    /// May it be chosen?
-    pub standing: Vec<Standing>,
-    /// Its bounds.
-    pub places: Vec<Places>,
-    /// Its last account; zeros before the first one.
-    pub heard: Vec<Heard>,
-    /// Whether there was one.
-    pub reported: Vec<bool>,
-    /// The rates to judge it by: its own, near-equal ones levelled; the fleet's mean while it has none.
-    pub rates: Vec<Rates>,
-    /// Requests that this shard gave it and that have not ended.
+pub struct WorkerTable {
+    /// Whether each worker may be selected.
+    pub health: Vec<WorkerHealth>,
+    /// Advertised engine limits.
+    pub limits: Vec<WorkerLimits>,
+    /// The latest load report; zeros until the first arrives.
+    pub reports: Vec<ReportedLoad>,
+    /// Whether a load report has arrived.
+    pub has_reported: Vec<bool>,
+    /// The rates used for scoring. Missing rates and rates close to the mean are replaced by the
+    /// mean.
+    pub rates: Vec<StepRates>,
+    /// Active reservations made by this shard.
     pub requests: Vec<u32>,
-    /// Their sequences.
+    /// Sequences of the active reservations.
     pub sequences: Vec<u32>,
-    /// Sequences of them that its account does not cover yet.
-    pub unreported: Vec<u32>,
-    /// Uncached prompt tokens of those.
+    /// Reserved sequences not yet included in a load report.
+    pub unreported_seqs: Vec<u32>,
+    /// Reserved prefill tokens not yet included in a load report.
     pub unreported_tokens: Vec<u64>,
-    /// KV blocks that those will take.
+    /// Reserved KV blocks not yet included in a load report.
     pub unreported_blocks: Vec<u64>,
-    /// When it was last chosen, counted in decisions; 0 for never.
-    pub chosen: Vec<u64>,
-    /// Work that each was given of late.
-    given: Given,
-    /// It failed a request lately and is avoided until then.
-    pub cooling: Vec<Duration>,
-    /// What the columns above amount to, for whoever runs down all of them.
-    pub(crate) columns: Columns,
-    /// When a worker counts as taken, and tokens per block.
-    rooms: Option<(Rooms, u32)>,
-    /// When the last of those that cool may be chosen again.
-    cooled: Duration,
+    /// The number of the last decision that selected the worker; 0 if none has.
+    pub last_selected: Vec<u64>,
+    recent_load: DecayedLoad,
+    /// The end of the cooldown after a failed request.
+    pub cooldown_until: Vec<Duration>,
+    /// Derived from the other columns by [`Self::refresh`].
+    pub(crate) columns: CostColumns,
+    /// The admission thresholds and the model's block size.
+    thresholds: Option<(AdmissionThresholds, u32)>,
+    latest_cooldown_end: Duration,
     /// The smallest KV pool of any current or past worker, in blocks.
     pub(crate) min_kv_blocks: Option<u32>,
-    /// Workers with a role of their own.
-    specialists: usize,
-    /// Workers whose blocks can be reached by others.
-    reachable: usize,
-    /// Accounts with new rates since the rates were levelled.
-    unlevelled: usize,
-    /// Every worker's learned rates, as a sum.
-    learned: Learned,
-    /// Which of the sets of labels it has; 0 is the empty one.
-    label_sets: Vec<u32>,
+    /// Prefill-only and decode-only workers.
+    num_dedicated: usize,
+    num_transfer_capable: usize,
+    updates_since_smoothing: usize,
+    mean_rates: MeanRates,
+    /// Each worker's index into `sets`; 0 is the empty set.
+    label_set_ids: Vec<u32>,
     sets: Vec<Arc<Labels>>,
-    set_of: HashMap<Arc<Labels>, u32>,
-    tainted: bool,
-    lives: Vec<Option<(WorkerId, Incarnation)>>,
+    set_ids: HashMap<Arc<Labels>, u32>,
+    has_taints: bool,
+    identities: Vec<Option<(WorkerId, Incarnation)>>,
     slots: HashMap<WorkerId, Slot>,
     vacant: Vec<Slot>,
 }
 
-impl Fleet {
-    /// Slots in use or vacant: the length of every column.
+impl WorkerTable {
+    /// Returns the length of every column, including vacant slots.
     #[must_use]
-    pub fn width(&self) -> usize {
-        self.standing.len()
+    pub fn num_slots(&self) -> usize {
+        self.health.len()
     }
 
-    /// Workers.
+    /// Returns the number of workers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no workers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    /// The slot of a worker.
+    /// Returns a worker's slot.
     #[must_use]
     pub fn slot(&self, worker: &WorkerId) -> Option<Slot> {
         self.slots.get(worker).copied()
     }
 
-    /// Who has a slot, in which life.
+    /// Returns the worker and incarnation in a slot, or `None` if it is vacant.
     #[must_use]
-    pub fn life(&self, slot: Slot) -> Option<&(WorkerId, Incarnation)> {
-        self.lives.get(slot).and_then(Option::as_ref)
+    pub fn identity(&self, slot: Slot) -> Option<&(WorkerId, Incarnation)> {
+        self.identities.get(slot).and_then(Option::as_ref)
     }
 
-    /// Every worker with its slot, in no order.
-    pub fn workers(&self) -> impl Iterator<Item = (&WorkerId, Slot)> {
+    /// Iterates over workers and their slots in arbitrary order.
+    pub fn iter_slots(&self) -> impl Iterator<Item = (&WorkerId, Slot)> {
         self.slots.iter().map(|(worker, slot)| (worker, *slot))
     }
 
-    /// Sequences on a worker: those in its account and those it has not told of yet.
+    /// Returns a worker's reported plus unreported sequences.
     #[must_use]
     pub fn in_flight(&self, slot: Slot) -> u32 {
         self.columns.in_flight[slot]
     }
 
-    /// Sequences that a worker would still take. One that has nothing to do is asked in any case.
+    /// Returns how many more sequences a worker accepts; `u32::MAX` if it is idle or its limit is
+    /// unknown.
     #[must_use]
-    pub fn room(&self, slot: Slot) -> u32 {
-        self.columns.room[slot]
+    pub fn free_seqs(&self, slot: Slot) -> u32 {
+        self.columns.free_seqs[slot]
     }
 
-    /// Whether every slot's worker is sound and none cools.
-    pub(crate) fn all_sound(&self, now: Duration) -> bool {
-        now >= self.cooled && self.standing.iter().filter(|standing| **standing != Standing::Sound).count() == 0
+    /// Returns whether every slot holds a healthy worker that is not in cooldown.
+    pub(crate) fn all_healthy(&self, now: Duration) -> bool {
+        now >= self.latest_cooldown_end && self.health.iter().filter(|health| **health != WorkerHealth::Healthy).count() == 0
     }
 
-    /// Sequences on all workers.
+    /// Returns the in-flight sequences of all workers.
     #[must_use]
     pub fn in_flight_total(&self) -> u64 {
         self.columns.in_flight_total
     }
 
-    /// A number for a worker that is the same on every node.
+    /// Returns a hash of the worker ID that is the same on every node.
     #[must_use]
-    pub fn key(&self, slot: Slot) -> u64 {
+    pub fn hash_key(&self, slot: Slot) -> u64 {
         self.columns.keys[slot]
     }
 
-    /// Whether some worker has a role of its own.
+    /// Returns whether any worker is prefill-only or decode-only.
     #[must_use]
-    pub fn has_specialists(&self) -> bool {
-        self.specialists > 0
+    pub fn has_dedicated_roles(&self) -> bool {
+        self.num_dedicated > 0
     }
 
-    /// Whether some worker's blocks can be reached by others.
-    pub(crate) fn has_reachable(&self) -> bool {
-        self.reachable > 0
+    /// Returns whether any worker can transfer KV blocks.
+    pub(crate) fn supports_kv_transfer(&self) -> bool {
+        self.num_transfer_capable > 0
     }
 
-    /// Whether a worker cools at `now`.
+    /// Returns whether a worker is being avoided after a recent failure.
     #[must_use]
-    pub fn cools(&self, slot: Slot, now: Duration) -> bool {
-        now < self.cooled && now < self.cooling[slot]
+    pub fn is_in_cooldown(&self, slot: Slot, now: Duration) -> bool {
+        now < self.latest_cooldown_end && now < self.cooldown_until[slot]
     }
 
-    /// Avoids a worker until then.
-    pub(crate) fn cool(&mut self, slot: Slot, until: Duration) {
-        self.cooling[slot] = until;
-        self.cooled = self.cooled.max(until);
+    pub(crate) fn start_cooldown(&mut self, slot: Slot, until: Duration) {
+        self.cooldown_until[slot] = until;
+        self.latest_cooldown_end = self.latest_cooldown_end.max(until);
     }
 
-    /// Works a worker's columns out anew, after one of them changed.
+    /// Recomputes a worker's derived columns. Must be called after its load, limits or rates
+    /// change.
     pub(crate) fn refresh(&mut self, slot: Slot) {
-        let heard = &self.heard[slot];
-        // After a restart of the shard the book is short; a worker that reports late is short itself.
-        let in_flight = (heard.running + heard.waiting + self.unreported[slot]).max(self.sequences[slot]);
-        let (queued, taken) = (self.queued_tokens(slot), self.blocks(slot));
-        self.columns.refresh(slot, self.rates[slot], self.places[slot], in_flight, queued, taken);
-        let (left, open) = self.rooms.map_or((u64::MAX, true), |(rooms, block_tokens)| {
-            (rooms.blocks_left(self, slot, block_tokens), rooms.open(self, slot, block_tokens))
+        let report = &self.reports[slot];
+        // Reservations undercount after a shard restart, and reports undercount when they are late.
+        let in_flight = (report.running + report.waiting + self.unreported_seqs[slot]).max(self.sequences[slot]);
+        let (queued, used_blocks) = (self.queued_tokens(slot), self.used_blocks(slot));
+        self.columns.refresh(slot, self.rates[slot], self.limits[slot], in_flight, queued, used_blocks);
+        let (available_blocks, has_capacity) = self.thresholds.map_or((u64::MAX, true), |(thresholds, block_size)| {
+            (thresholds.available_blocks(self, slot, block_size), thresholds.has_capacity(self, slot, block_size))
         });
-        self.columns.note_room(slot, left, open);
+        self.columns.set_capacity(slot, available_blocks, has_capacity);
     }
 
-    /// When a worker counts as taken, and tokens per block of the model; nothing is held back without.
-    pub(crate) fn rooms(&self) -> Option<(Rooms, u32)> {
-        self.rooms
+    /// Returns the thresholds and block size, or `None` if admission control is off.
+    pub(crate) fn thresholds(&self) -> Option<(AdmissionThresholds, u32)> {
+        self.thresholds
     }
 
-    /// Holds requests back from workers that are taken by these bounds.
-    pub(crate) fn hold_back(&mut self, rooms: Rooms, block_tokens: u32) {
-        if self.rooms != Some((rooms, block_tokens)) {
-            self.rooms = Some((rooms, block_tokens));
-            (0..self.width()).for_each(|slot| self.refresh(slot));
+    pub(crate) fn set_thresholds(&mut self, thresholds: AdmissionThresholds, block_size: u32) {
+        if self.thresholds != Some((thresholds, block_size)) {
+            self.thresholds = Some((thresholds, block_size));
+            (0..self.num_slots()).for_each(|slot| self.refresh(slot));
         }
     }
 
-    /// Prompt tokens that wait on a worker.
+    /// Returns a worker's prefill backlog in tokens.
     #[must_use]
     pub fn queued_tokens(&self, slot: Slot) -> u64 {
-        self.heard[slot].prefill_tokens + self.unreported_tokens[slot]
+        self.reports[slot].prefill_tokens + self.unreported_tokens[slot]
     }
 
-    /// KV blocks taken on a worker, or promised there.
+    /// Returns a worker's pinned plus reserved KV blocks.
     #[must_use]
-    pub fn blocks(&self, slot: Slot) -> u64 {
-        u64::from(self.heard[slot].blocks_pinned) + self.unreported_blocks[slot]
+    pub fn used_blocks(&self, slot: Slot) -> u64 {
+        u64::from(self.reports[slot].blocks_pinned) + self.unreported_blocks[slot]
     }
 
-    /// Lower for a worker that was given less work of late; among equals, for one chosen longer ago.
+    /// Returns a sort key that orders workers by recently assigned work, then by last selection.
     #[must_use]
-    pub fn given(&self, slot: Slot) -> (u64, u64) {
-        (self.given.rank(slot), self.chosen[slot])
+    pub fn recent_load_rank(&self, slot: Slot) -> (u64, u64) {
+        (self.recent_load.rank(slot), self.last_selected[slot])
     }
 
-    /// Counts work given: uncached prompt tokens and those of the answer.
-    pub(crate) fn give(&mut self, slot: Slot, prompt: u64, answer: f64, now: Duration) {
-        self.given.add(slot, work(self.rates[slot], prompt, answer), now);
+    pub(crate) fn record_work(&mut self, slot: Slot, prefill_tokens: u64, output_tokens: f64, now: Duration) {
+        self.recent_load.add(slot, work_tokens(self.rates[slot], prefill_tokens, output_tokens), now);
     }
 
-    /// A worker that was out of use counts as given as much as any other.
-    pub(crate) fn rejoin(&mut self, slot: Slot) {
-        self.given.level(slot);
+    /// Raises a recovered worker's recent load to the maximum, so that it does not attract a burst.
+    pub(crate) fn mark_recovered(&mut self, slot: Slot) {
+        self.recent_load.raise_to_max(slot);
     }
 
-    /// Labels of a worker: its node's and its instance's.
+    /// Returns a worker's labels, including those of its node.
     #[must_use]
     pub fn labels(&self, slot: Slot) -> Option<&Labels> {
-        self.sets.get(self.label_set(slot)).map(|set| &**set)
+        self.sets.get(self.label_set_id(slot)).map(|set| &**set)
     }
 
-    /// The number of a worker's set of labels: many workers share one.
+    /// Returns the index of a worker's labels in [`Self::label_sets`].
     #[must_use]
-    pub fn label_set(&self, slot: Slot) -> usize {
-        self.label_sets.get(slot).map_or(usize::MAX, |set| *set as usize)
+    pub fn label_set_id(&self, slot: Slot) -> usize {
+        self.label_set_ids.get(slot).map_or(usize::MAX, |set| *set as usize)
     }
 
-    /// The sets of labels, in the order of their numbers. Some may belong to no worker any more.
+    /// Iterates over the interned label sets in ID order. Some may be unused.
     pub fn label_sets(&self) -> impl Iterator<Item = &Labels> {
         self.sets.iter().map(|set| &**set)
     }
 
-    /// Whether some set of labels holds a taint.
+    /// Returns whether any label set contains a taint.
     #[must_use]
-    pub fn tainted(&self) -> bool {
-        self.tainted
+    pub fn has_taints(&self) -> bool {
+        self.has_taints
     }
 
-    /// Gives a worker its labels.
     pub(crate) fn set_labels(&mut self, slot: Slot, labels: &Arc<Labels>) {
-        if self.sets.len() > 2 * self.width() + 16 {
-            self.forget_labels();
+        if self.sets.len() > 2 * self.num_slots() + 16 {
+            self.compact_labels();
         }
-        self.label_sets[slot] = self.number_of(labels);
+        self.label_set_ids[slot] = self.intern_labels(labels);
     }
 
-    fn number_of(&mut self, labels: &Arc<Labels>) -> u32 {
-        if let Some(known) = self.set_of.get(labels) {
-            return *known;
+    fn intern_labels(&mut self, labels: &Arc<Labels>) -> u32 {
+        if let Some(id) = self.set_ids.get(labels) {
+            return *id;
         }
-        let number = u32::try_from(self.sets.len()).unwrap_or(u32::MAX);
-        self.tainted |= labels.keys().any(|key| key.starts_with(TAINT));
+        let id = u32::try_from(self.sets.len()).unwrap_or(u32::MAX);
+        self.has_taints |= labels.keys().any(|key| key.starts_with(TAINT_LABEL_PREFIX));
         self.sets.push(labels.clone());
-        self.set_of.insert(labels.clone(), number);
-        number
+        self.set_ids.insert(labels.clone(), id);
+        id
     }
 
-    /// Drops sets of labels that no worker has any more.
-    fn forget_labels(&mut self) {
+    /// Drops unused label sets.
+    fn compact_labels(&mut self) {
         let sets = std::mem::take(&mut self.sets);
-        self.set_of.clear();
-        self.tainted = false;
-        // The empty one stays the first.
-        self.number_of(&Arc::default());
-        for slot in 0..self.label_sets.len() {
-            if let Some(set) = sets.get(self.label_set(slot)) {
-                self.label_sets[slot] = self.number_of(set);
+        self.set_ids.clear();
+        self.has_taints = false;
+        // The empty set keeps ID 0.
+        self.intern_labels(&Arc::default());
+        for slot in 0..self.label_set_ids.len() {
+            if let Some(set) = sets.get(self.label_set_id(slot)) {
+                self.label_set_ids[slot] = self.intern_labels(set);
             }
         }
     }
 
-    /// Gives a worker a slot, or a new life its old one. The columns start as nothing is known.
-    pub(crate) fn seat(&mut self, worker: &WorkerId, incarnation: Incarnation, places: Places) -> Slot {
-        let slot = self.slots.get(worker).copied().or_else(|| self.vacant.pop()).unwrap_or_else(|| self.widen());
-        let same = self.lives[slot].as_ref().is_some_and(|(w, life)| w == worker && *life == incarnation);
-        if !same {
-            self.wipe(slot);
-            self.rates[slot] = self.learned.mean();
+    /// Adds or updates a worker. A new incarnation keeps the slot but resets its state.
+    pub(crate) fn insert(&mut self, worker: &WorkerId, incarnation: Incarnation, limits: WorkerLimits) -> Slot {
+        let slot = self.slots.get(worker).copied().or_else(|| self.vacant.pop()).unwrap_or_else(|| self.push_slot());
+        let is_registered = self.identities[slot].as_ref().is_some_and(|(id, current)| id == worker && *current == incarnation);
+        if !is_registered {
+            self.reset_slot(slot);
+            self.rates[slot] = self.mean_rates.mean();
             self.columns.keys[slot] = worker_key(worker);
-            self.lives[slot] = Some((worker.clone(), incarnation));
+            self.identities[slot] = Some((worker.clone(), incarnation));
             self.slots.insert(worker.clone(), slot);
         }
-        self.specialists += usize::from(places.role != Role::Both);
-        self.specialists -= usize::from(self.places[slot].role != Role::Both);
-        self.places[slot] = places;
-        self.min_kv_blocks = Some(self.min_kv_blocks.unwrap_or(u32::MAX).min(places.blocks));
+        self.num_dedicated += usize::from(limits.role != WorkerRole::Both);
+        self.num_dedicated -= usize::from(self.limits[slot].role != WorkerRole::Both);
+        self.limits[slot] = limits;
+        self.min_kv_blocks = Some(self.min_kv_blocks.unwrap_or(u32::MAX).min(limits.kv_blocks));
         self.refresh(slot);
         slot
     }
 
-    /// Takes a worker out.
-    pub(crate) fn vacate(&mut self, worker: &WorkerId) -> Option<Slot> {
+    pub(crate) fn remove(&mut self, worker: &WorkerId) -> Option<Slot> {
         let slot = self.slots.remove(worker)?;
-        self.wipe(slot);
+        self.reset_slot(slot);
         self.vacant.push(slot);
         Some(slot)
     }
 
-    /// Takes a worker's account.
-    pub(crate) fn hear(&mut self, slot: Slot, heard: Heard) {
-        let before = self.heard[slot].rates;
-        self.reachable -= usize::from(self.heard[slot].link.block_bytes > 0);
-        self.reachable += usize::from(heard.link.block_bytes > 0);
-        self.heard[slot] = heard;
-        self.reported[slot] = true;
-        if heard.rates != before {
-            self.learned.replace(before, heard.rates);
-            self.unlevelled += 1;
-            // The mean hardly moves by one of many, so all are levelled once for as many accounts as there are workers that
-            // know their rates. The first of them counts at once: beside the prior it would look far faster than its equals.
-            if self.unlevelled >= self.learned.count() {
-                self.level();
+    pub(crate) fn update_load(&mut self, slot: Slot, report: ReportedLoad) {
+        let old_rates = self.reports[slot].rates;
+        self.num_transfer_capable -= usize::from(self.reports[slot].link.block_bytes > 0);
+        self.num_transfer_capable += usize::from(report.link.block_bytes > 0);
+        self.reports[slot] = report;
+        self.has_reported[slot] = true;
+        if report.rates != old_rates {
+            self.mean_rates.replace(old_rates, report.rates);
+            self.updates_since_smoothing += 1;
+            // One report barely moves the mean, so the full pass is amortized over one update per
+            // reporting worker. The first report applies immediately, or its worker would look far
+            // faster than peers on the default rates.
+            if self.updates_since_smoothing >= self.mean_rates.count() {
+                self.smooth_all_rates();
             }
-            self.level_one(slot);
+            self.smooth_rates(slot);
         }
         self.refresh(slot);
     }
 
-    fn widen(&mut self) -> Slot {
-        self.standing.push(Standing::Vacant);
-        self.places.push(Places::default());
-        self.heard.push(Heard::default());
-        self.reported.push(false);
-        self.rates.push(Rates::default());
+    fn push_slot(&mut self) -> Slot {
+        self.health.push(WorkerHealth::Vacant);
+        self.limits.push(WorkerLimits::default());
+        self.reports.push(ReportedLoad::default());
+        self.has_reported.push(false);
+        self.rates.push(StepRates::default());
         self.requests.push(0);
         self.sequences.push(0);
-        self.unreported.push(0);
+        self.unreported_seqs.push(0);
         self.unreported_tokens.push(0);
         self.unreported_blocks.push(0);
-        self.chosen.push(0);
-        self.given.widen();
-        self.cooling.push(Duration::ZERO);
-        // Without labels of its own until it is given some.
-        let none = self.number_of(&Arc::default());
-        self.label_sets.push(none);
-        self.columns.widen();
-        self.lives.push(None);
-        self.lives.len() - 1
+        self.last_selected.push(0);
+        self.recent_load.push_slot();
+        self.cooldown_until.push(Duration::ZERO);
+        let empty_set = self.intern_labels(&Arc::default());
+        self.label_set_ids.push(empty_set);
+        self.columns.push_slot();
+        self.identities.push(None);
+        self.identities.len() - 1
     }
 
-    fn wipe(&mut self, slot: Slot) {
-        self.learned.replace(self.heard[slot].rates, None);
-        self.standing[slot] = Standing::Vacant;
-        self.specialists -= usize::from(self.places[slot].role != Role::Both);
-        self.places[slot] = Places::default();
-        self.reachable -= usize::from(self.heard[slot].link.block_bytes > 0);
-        self.heard[slot] = Heard::default();
-        self.reported[slot] = false;
+    fn reset_slot(&mut self, slot: Slot) {
+        self.mean_rates.replace(self.reports[slot].rates, None);
+        self.health[slot] = WorkerHealth::Vacant;
+        self.num_dedicated -= usize::from(self.limits[slot].role != WorkerRole::Both);
+        self.limits[slot] = WorkerLimits::default();
+        self.num_transfer_capable -= usize::from(self.reports[slot].link.block_bytes > 0);
+        self.reports[slot] = ReportedLoad::default();
+        self.has_reported[slot] = false;
         self.requests[slot] = 0;
         self.sequences[slot] = 0;
-        self.unreported[slot] = 0;
+        self.unreported_seqs[slot] = 0;
         self.unreported_tokens[slot] = 0;
         self.unreported_blocks[slot] = 0;
-        self.chosen[slot] = 0;
-        self.given.wipe(slot);
-        self.cooling[slot] = Duration::ZERO;
-        self.label_sets[slot] = 0;
-        self.lives[slot] = None;
+        self.last_selected[slot] = 0;
+        self.recent_load.reset_slot(slot);
+        self.cooldown_until[slot] = Duration::ZERO;
+        self.label_set_ids[slot] = 0;
+        self.identities[slot] = None;
         self.refresh(slot);
     }
 
-    /// Equal machines learn slightly different rates: they are judged by their mean.
-    fn level(&mut self) {
-        self.unlevelled = 0;
-        // Anew: a sum that is only added to and taken from drifts.
-        self.learned = Learned::default();
-        for slot in 0..self.width() {
-            self.learned.replace(None, self.heard[slot].rates);
+    /// Snaps similar rates to the mean, because identical machines learn slightly different ones.
+    fn smooth_all_rates(&mut self) {
+        self.updates_since_smoothing = 0;
+        // Rebuild the sum to discard floating-point drift.
+        self.mean_rates = MeanRates::default();
+        for slot in 0..self.num_slots() {
+            self.mean_rates.replace(None, self.reports[slot].rates);
         }
-        for slot in 0..self.width() {
-            self.level_one(slot);
+        for slot in 0..self.num_slots() {
+            self.smooth_rates(slot);
             self.refresh(slot);
         }
     }
 
-    fn level_one(&mut self, slot: Slot) {
-        let mean = self.learned.mean();
-        self.rates[slot] = self.heard[slot].rates.map_or(mean, |own| own.near(mean));
+    fn smooth_rates(&mut self, slot: Slot) {
+        let mean = self.mean_rates.mean();
+        self.rates[slot] = self.reports[slot].rates.map_or(mean, |rates| rates.snap_to(mean));
     }
 }
 
-/// The same number for a worker on every node, whatever its slot there.
+/// Hashes a worker ID, with the same result on every node.
 fn worker_key(WorkerId { node, index }: &WorkerId) -> u64 {
     let mut hasher = XxHash3_64::with_seed(1);
     hasher.write(node.as_str().as_bytes());

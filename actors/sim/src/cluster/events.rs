@@ -1,6 +1,4 @@
-//! What happens on the virtual clock, and in which order: by time, ties in the order of their making.
-//!
-//! Called by [`super::Cluster`]. Data alone.
+//! Simulation events, ordered by time and then by insertion order for determinism.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -12,18 +10,16 @@ use starling_protocol::load::LoadReport;
 #[derive(Debug)]
 pub(super) enum Event {
     Arrive(usize),
-    /// A gateway asks the router that is `tried` in its rank.
-    Ask {
+    /// The gateway queries the router at index `attempt` of its ranking.
+    SendRouteRequest {
         request: usize,
-        tried: usize,
+        attempt: usize,
     },
-    /// The question is at that router.
-    Decide {
+    RouteRequestReceived {
         request: usize,
         router: usize,
-        tried: usize,
+        attempt: usize,
     },
-    /// The shard looks after those that wait.
     TickQueues {
         shard: usize,
     },
@@ -31,63 +27,62 @@ pub(super) enum Event {
         worker: usize,
         request: usize,
     },
-    Stepped {
+    StepFinished {
         worker: usize,
     },
-    News {
+    WorkerUpdate {
         worker: usize,
         events: Vec<KvEvent>,
         report: Option<Box<LoadReport>>,
     },
-    Confirmed {
+    Admitted {
         request: usize,
         number: u64,
     },
     Prefilled(usize),
-    Ended(usize),
+    Completed(usize),
     KillOwner,
-    /// A gateway hears that the router is dead.
-    Noticed {
+    /// A gateway learns of a router failure.
+    RouterDown {
         gateway: usize,
         router: usize,
     },
-    /// The next in rank begins to follow the workers.
-    TakeOver {
+    /// The next-ranked router starts rebuilding the index.
+    StartFailover {
         router: usize,
     },
-    /// Its question for an inventory is at the worker.
-    Snapshot {
+    SnapshotRequested {
         worker: usize,
     },
-    Inventory {
+    SnapshotReceived {
         worker: usize,
         blocks: Vec<(Option<BlockHash>, BlockHash)>,
     },
 }
 
 #[derive(Debug)]
-pub(super) struct Due {
+pub(super) struct ScheduledEvent {
     pub(super) at: Duration,
-    pub(super) serial: u64,
+    pub(super) seq: u64,
     pub(super) event: Event,
 }
 
-impl PartialEq for Due {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
-        self.serial == other.serial
+        self.seq == other.seq
     }
 }
 
-impl Eq for Due {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Due {
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Due {
+impl Ord for ScheduledEvent {
     fn cmp(&self, other: &Self) -> Ordering {
-        (self.at, self.serial).cmp(&(other.at, other.serial))
+        (self.at, self.seq).cmp(&(other.at, other.seq))
     }
 }

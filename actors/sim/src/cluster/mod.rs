@@ -1,8 +1,4 @@
-//! Moves the virtual clock: arrivals, decisions, engine steps, and the news about them, each at its time.
-//!
-//! One heap of events; ties in the order of their making, so one seed gives one run. `routing` finds a worker for each
-//! request as the product's client and shard do, `shard` drives the router core, `serving` is what engines do and what is heard of it, `faults` what goes
-//! wrong and how it is mended. Bounds: the traffic.
+//! Simulated cluster state and the event loop that advances its virtual clock.
 
 mod events;
 mod failover;
@@ -20,7 +16,7 @@ use starling_engine::LoadError;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
 use starling_engine::simulated::SimulatedModel;
-use starling_engine::simulated::Timing;
+use starling_engine::simulated::TimingModel;
 use starling_ids::BlockHash;
 use starling_ids::Incarnation;
 use starling_ids::NameError;
@@ -33,390 +29,387 @@ use starling_kv::index::IndexError;
 use starling_kv::index::IndexLimits;
 use starling_kv::index::PrefixIndex;
 use starling_router::policy::PolicyError;
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::VersionedModel;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RequestProgress;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogModel;
 use starling_router::catalog::CatalogWorker;
 use starling_router::core::RouterCore;
 use thiserror::Error;
 
-use crate::config::Setup;
-use super::trace::Asked;
+use crate::config::SimConfig;
+use super::trace::TraceRequest;
 use super::worker::SimWorker;
-use events::Due;
+use events::ScheduledEvent;
 use events::Event;
 
-/// A worker queues so many; nobody is refused for want of a place in the queue.
-const WAITING_MAX: u32 = u32::MAX / 2;
+/// Worker queue limit, high enough that no request is rejected.
+const MAX_WAITING: u32 = u32::MAX / 2;
 
-/// Why a cluster cannot be simulated.
+/// An error in configuring or running a simulation.
 #[derive(Debug, Error)]
 pub enum SimError {
-    /// The policy.
+    /// The routing policy is invalid.
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    /// The engine's options.
+    /// The simulated model failed to load.
     #[error(transparent)]
     Model(#[from] LoadError),
     /// An engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The index refused something.
+    /// The KV index rejected an update.
     #[error(transparent)]
     Index(#[from] IndexError),
-    /// A name.
+    /// A node name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// The traffic or the setup asks for what cannot be.
+    /// The configuration is invalid or cannot serve the trace.
     #[error("{0}")]
-    Setup(String),
+    InvalidConfig(String),
 }
 
-/// What became of a request. Times begin when it came, unless said otherwise.
+/// Per-request measurements. Latencies are relative to the request's arrival.
 #[derive(Debug, Clone, Default)]
-pub struct Served {
-    /// When it came, since the traffic began.
-    pub at: Duration,
-    /// To its first token.
+pub struct RequestStats {
+    /// Arrival time since the start of the trace.
+    pub arrived_at: Duration,
+    /// Time to first token.
     pub ttft: Duration,
-    /// To its last token.
+    /// End-to-end latency.
     pub e2e: Duration,
-    /// From its coming until a worker took it into its batch.
-    pub queued: Duration,
-    /// Mean time between tokens; zero for answers of one token.
+    /// Time until the request first entered a batch.
+    pub queue_time: Duration,
+    /// Mean inter-token latency; zero for single-token outputs.
     pub itl_mean: Duration,
     /// Tokens in the prompt.
-    pub prompt: u32,
-    /// Of them, found in the cache.
-    pub cached: u32,
-    /// Of them, predicted to be found.
-    pub predicted: u32,
-    /// Of them, prompt and answer of the request that it goes on from.
-    pub base: u32,
-    /// Tokens in the answer.
-    pub answer: u32,
-    /// Where.
+    pub prompt_tokens: u32,
+    /// Prompt tokens served from the prefix cache.
+    pub cached_tokens: u32,
+    /// Prompt tokens the router expected to be cached.
+    pub predicted_cached_tokens: u32,
+    /// Prompt tokens inherited from the parent request's prompt and output.
+    pub parent_tokens: u32,
+    /// Tokens generated.
+    pub output_tokens: u32,
+    /// Index of the serving worker.
     pub worker: usize,
-    /// Its index in the traffic.
+    /// Index of the request in the trace.
     pub index: usize,
 }
 
-/// A run's outcome.
+/// Raw measurements of one simulation.
 #[derive(Debug, Default)]
-pub struct Run {
-    /// Requests that ended, in the order of the traffic.
-    pub served: Vec<Served>,
-    /// Requests that did not.
+pub struct SimResult {
+    /// Completed requests, in trace order.
+    pub completed: Vec<RequestStats>,
+    /// Number of requests that never completed.
     pub failed: usize,
-    /// Decisions without a shard.
+    /// Requests routed by a gateway because no shard was available.
     pub fallbacks: usize,
-    /// Times that a request took a place in the shard's queue.
-    pub waited: usize,
+    /// Number of times a request entered the router queue.
+    pub num_queued: usize,
     /// Time each worker spent computing.
-    pub busy: Vec<Duration>,
+    pub busy_time: Vec<Duration>,
     /// Virtual time from the first arrival to the last token.
-    pub lasted: Duration,
-    /// Wall time of all decisions, lookups included.
-    pub deciding: Duration,
-    /// For a sample of the decisions: milliseconds by which another worker would have begun the answer sooner, by what the
-    /// engines really had queued and cached at that moment.
-    pub regrets: Vec<f64>,
-    /// Requests that ended in each second; for capacity.
-    pub ended: Vec<Duration>,
+    pub duration: Duration,
+    /// Total wall-clock time spent routing, including index lookups.
+    pub routing_time: Duration,
+    /// For sampled decisions, the TTFT that the best worker would have saved, given the actual
+    /// queues and caches.
+    pub regrets_ms: Vec<f64>,
+    /// Virtual time of each completion, in ascending order.
+    pub completion_times: Vec<Duration>,
 }
 
-/// One request on its way.
 #[derive(Debug, Default)]
-struct Live {
+struct RequestState {
     tokens: Option<Arc<[TokenId]>>,
     hashes: Arc<[BlockHash]>,
-    /// Tokens of the answer, kept while others go on from it.
-    said: Vec<TokenId>,
-    followers: Vec<usize>,
-    /// Requests that must end before it comes.
-    waits: usize,
+    /// Retained while dependent requests need it for their prompts.
+    output: Vec<TokenId>,
+    dependents: Vec<usize>,
+    pending_dependencies: usize,
     gateway: usize,
     shard: Option<usize>,
-    first: Option<Duration>,
-    count: u32,
+    first_token_at: Option<Duration>,
+    num_output_tokens: u32,
     done: bool,
-    served: Served,
+    stats: RequestStats,
 }
 
-/// A gateway: whom it takes to be alive, and what it has in flight at each worker.
+/// A gateway's view of the live routers and its in-flight request count per worker.
 #[derive(Debug)]
 struct Gateway {
     routers: Vec<NodeId>,
-    own: Vec<u32>,
+    inflight: Vec<u32>,
 }
 
-/// What a router can do for those who ask it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Router {
-    /// It owns nothing and follows nobody.
+enum RouterState {
+    /// Owns no shard and receives no KV events.
     Standby,
-    /// Inventories are on their way.
+    /// Waiting for the workers' KV snapshots.
     Rebuilding,
-    /// It decides, by this desk.
-    Decides(usize),
+    /// Routes with the shard at this index.
+    Active(usize),
     Dead,
 }
 
-/// How far a worker's events go into the index.
+/// State of the index's subscription to a worker's KV events.
 #[derive(Debug)]
-enum Following {
-    Live,
-    /// Its inventory is on the way; what it tells meanwhile waits.
-    Catching(Vec<KvEvent>),
-    Nobody,
+enum SubscriptionState {
+    Synced,
+    /// Buffers events until the snapshot arrives.
+    Syncing(Vec<KvEvent>),
+    Unsubscribed,
 }
 
-/// See the module.
-pub struct Cluster<'a> {
-    setup: &'a Setup,
-    asked: &'a [Asked],
+/// Simulated gateways, routers and workers that replay one trace.
+pub struct SimCluster<'a> {
+    config: &'a SimConfig,
+    trace: &'a [TraceRequest],
     now: Duration,
-    queue: BinaryHeap<Reverse<Due>>,
-    serial: u64,
+    queue: BinaryHeap<Reverse<ScheduledEvent>>,
+    next_seq: u64,
     model: VersionedModel,
     catalog: Arc<Catalog>,
     gateways: Vec<Gateway>,
     nodes: Vec<NodeId>,
-    routers: Vec<Router>,
-    /// One for each decider there ever was; those of dead routers are gone.
+    routers: Vec<RouterState>,
+    /// Every shard started so far; `None` once its router is killed.
     shards: Vec<Option<RouterCore>>,
     index: PrefixIndex,
-    following: Vec<Following>,
+    subscriptions: Vec<SubscriptionState>,
     workers: Vec<SimWorker>,
     /// Each worker's latest load report and its arrival time.
     load_reports: Vec<Option<(Duration, LoadReport)>>,
-    live: Vec<Live>,
-    next: usize,
+    requests: Vec<RequestState>,
+    next_arrival: usize,
     seed: HashSeed,
-    context: u32,
-    run: Run,
+    context_length: u32,
+    result: SimResult,
     frozen: Option<(usize, Duration, Duration)>,
     is_queue_timer_armed: bool,
 }
 
-impl<'a> Cluster<'a> {
-    /// An idle cluster in front of its traffic.
+impl<'a> SimCluster<'a> {
+    /// Creates an idle cluster for `trace`.
     ///
     /// # Errors
-    /// What the policy, the engine or the setup does not take.
-    pub fn new(setup: &'a Setup, asked: &'a [Asked]) -> Result<Self, SimError> {
-        check(setup, asked)?;
-        let context = asked.iter().map(|asked| asked.prompt + asked.answer + 1).max().unwrap_or(1).max(1_024);
-        let options = options(setup);
+    /// Fails if the policy, model options or configuration are invalid.
+    pub fn new(config: &'a SimConfig, trace: &'a [TraceRequest]) -> Result<Self, SimError> {
+        validate(config, trace)?;
+        let context_length = trace.iter().map(|request| request.prompt_tokens + request.output_tokens + 1).max().unwrap_or(1).max(1_024);
+        let options = model_options(config);
         let model =
-            SimulatedModel::with_timing(&options, setup.timing)?.with_context(context).with_blocks(setup.blocks);
-        let mut workers = Vec::with_capacity(setup.workers);
-        for number in 0..setup.workers {
+            SimulatedModel::with_timing(&options, config.timing)?.with_context_length(context_length).with_blocks(config.kv_blocks);
+        let mut workers = Vec::with_capacity(config.workers);
+        for number in 0..config.workers {
             let id = WorkerId { node: NodeId::new(&format!("w{number}"))?, index: 0 };
             workers.push(SimWorker::new(id, model.core_engine()));
         }
         let nodes: Vec<NodeId> =
-            (0..setup.gateways).map(|at| NodeId::new(&format!("g{at}"))).collect::<Result<_, _>>()?;
-        let own = || Gateway { routers: nodes.clone(), own: vec![0; setup.workers] };
+            (0..config.gateways).map(|index| NodeId::new(&format!("g{index}"))).collect::<Result<_, _>>()?;
+        let new_gateway = || Gateway { routers: nodes.clone(), inflight: vec![0; config.workers] };
         let mut cluster = Self {
-            setup,
-            asked,
+            config,
+            trace,
             now: Duration::ZERO,
             queue: BinaryHeap::new(),
-            serial: 0,
-            model: VersionedModel::of(model.card()),
-            catalog: Arc::new(build_catalog(setup, model.card(), &workers)),
-            gateways: std::iter::repeat_with(own).take(setup.gateways).collect(),
-            routers: vec![Router::Standby; setup.gateways],
+            next_seq: 0,
+            model: VersionedModel::from_card(model.card()),
+            catalog: Arc::new(build_catalog(config, model.card(), &workers)),
+            gateways: std::iter::repeat_with(new_gateway).take(config.gateways).collect(),
+            routers: vec![RouterState::Standby; config.gateways],
             nodes,
             shards: Vec::new(),
             index: PrefixIndex::new(IndexLimits::default()),
-            following: (0..setup.workers).map(|_| Following::Live).collect(),
-            load_reports: vec![None; setup.workers],
+            subscriptions: (0..config.workers).map(|_| SubscriptionState::Synced).collect(),
+            load_reports: vec![None; config.workers],
             workers,
-            live: std::iter::repeat_with(Live::default).take(asked.len()).collect(),
-            next: 0,
+            requests: std::iter::repeat_with(RequestState::default).take(trace.len()).collect(),
+            next_arrival: 0,
             seed: model.card().hash_seed,
-            context,
-            run: Run::default(),
+            context_length,
+            result: SimResult::default(),
             frozen: None,
             is_queue_timer_armed: false,
         };
-        cluster.staff()?;
-        cluster.link_turns();
-        cluster.plan_faults();
+        cluster.init_routing()?;
+        cluster.link_dependencies();
+        cluster.schedule_faults();
         Ok(cluster)
     }
 
-    /// Workers into the index, deciders at their desks.
-    fn staff(&mut self) -> Result<(), SimError> {
+    /// Registers the workers in the index and starts the router shards.
+    fn init_routing(&mut self) -> Result<(), SimError> {
         for worker in &self.workers {
             self.index.add_worker(worker.id.clone(), worker.incarnation)?;
         }
-        let deciders = if self.setup.decide_apart { self.setup.gateways } else { 1 };
-        for _ in 0..deciders {
+        let num_shards = if self.config.per_gateway_routing { self.config.gateways } else { 1 };
+        for _ in 0..num_shards {
             self.start_shard()?;
         }
-        if !self.setup.decide_apart {
-            let owner = self.ranked(0).first().copied().unwrap_or_default();
-            self.routers[owner] = Router::Decides(0);
+        if !self.config.per_gateway_routing {
+            let owner = self.ranked_routers(0).first().copied().unwrap_or_default();
+            self.routers[owner] = RouterState::Active(0);
         }
         Ok(())
     }
 
-    /// Who goes on from whom.
-    fn link_turns(&mut self) {
-        for (at, asked) in self.asked.iter().enumerate() {
-            self.live[at].waits = asked.after.len();
-            for before in &asked.after {
-                self.live[*before].followers.push(at);
+    fn link_dependencies(&mut self) {
+        for (index, request) in self.trace.iter().enumerate() {
+            self.requests[index].pending_dependencies = request.dependencies.len();
+            for dependency in &request.dependencies {
+                self.requests[*dependency].dependents.push(index);
             }
         }
     }
 
-    /// Serves the traffic. `progress` is told now and then how many have ended, and at which virtual time.
+    /// Replays the trace, periodically calling `progress` with the completion count and virtual
+    /// time.
     ///
     /// # Errors
-    /// What an engine says when it fails.
-    pub fn run(mut self, mut progress: impl FnMut(usize, Duration)) -> Result<Run, SimError> {
-        match self.setup.concurrency {
-            Some(most) => (0..most).for_each(|_| self.arrive_next()),
-            None => self.arrive_next(),
+    /// Propagates engine, index and policy errors.
+    pub fn run(mut self, mut progress: impl FnMut(usize, Duration)) -> Result<SimResult, SimError> {
+        match self.config.concurrency {
+            Some(concurrency) => (0..concurrency).for_each(|_| self.schedule_next_arrival()),
+            None => self.schedule_next_arrival(),
         }
-        let mut begun = None;
-        while let Some(Reverse(due)) = self.queue.pop() {
-            self.now = due.at;
-            if matches!(due.event, Event::Arrive(_)) {
-                begun.get_or_insert(due.at);
+        let mut first_arrival = None;
+        while let Some(Reverse(scheduled)) = self.queue.pop() {
+            self.now = scheduled.at;
+            if matches!(scheduled.event, Event::Arrive(_)) {
+                first_arrival.get_or_insert(scheduled.at);
             }
-            let ended = matches!(due.event, Event::Ended(_));
-            self.happen(due.event)?;
-            if ended && self.run.ended.len().is_multiple_of(256) {
-                progress(self.run.ended.len(), self.now);
+            let is_completion = matches!(scheduled.event, Event::Completed(_));
+            self.handle_event(scheduled.event)?;
+            if is_completion && self.result.completion_times.len().is_multiple_of(256) {
+                progress(self.result.completion_times.len(), self.now);
             }
         }
-        let last = self.run.ended.last().copied().unwrap_or_default();
-        Ok(Run {
-            lasted: last.saturating_sub(begun.unwrap_or_default()),
-            busy: self.workers.iter().map(|worker| worker.busy).collect(),
-            failed: self.live.iter().filter(|live| !live.done).count(),
-            served: self.live.into_iter().filter(|live| live.done).map(|live| live.served).collect(),
-            ..self.run
+        let last = self.result.completion_times.last().copied().unwrap_or_default();
+        Ok(SimResult {
+            duration: last.saturating_sub(first_arrival.unwrap_or_default()),
+            busy_time: self.workers.iter().map(|worker| worker.busy_time).collect(),
+            failed: self.requests.iter().filter(|state| !state.done).count(),
+            completed: self.requests.into_iter().filter(|state| state.done).map(|state| state.stats).collect(),
+            ..self.result
         })
     }
 
-    fn after(&mut self, delay: Duration, event: Event) {
-        self.serial += 1;
-        self.queue.push(Reverse(Due { at: self.now + delay, serial: self.serial, event }));
+    fn schedule(&mut self, delay: Duration, event: Event) {
+        self.next_seq += 1;
+        self.queue.push(Reverse(ScheduledEvent { at: self.now + delay, seq: self.next_seq, event }));
     }
 
-    /// The next request that comes by itself.
-    fn arrive_next(&mut self) {
-        while self.asked.get(self.next).is_some_and(|asked| !asked.after.is_empty()) {
-            self.next += 1;
+    /// Schedules the next request that has no dependencies.
+    fn schedule_next_arrival(&mut self) {
+        while self.trace.get(self.next_arrival).is_some_and(|request| !request.dependencies.is_empty()) {
+            self.next_arrival += 1;
         }
-        let Some(asked) = self.asked.get(self.next) else { return };
-        let delay = match self.setup.concurrency {
+        let Some(request) = self.trace.get(self.next_arrival) else { return };
+        let delay = match self.config.concurrency {
             Some(_) => Duration::ZERO,
-            None => asked.at.saturating_sub(self.now),
+            None => request.arrival_offset.saturating_sub(self.now),
         };
-        self.after(delay, Event::Arrive(self.next));
-        self.next += 1;
+        self.schedule(delay, Event::Arrive(self.next_arrival));
+        self.next_arrival += 1;
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), SimError> {
+    fn handle_event(&mut self, event: Event) -> Result<(), SimError> {
         match event {
             Event::Arrive(request) => {
-                self.arrive(request);
-                if self.setup.concurrency.is_none() && self.asked[request].after.is_empty() {
-                    self.arrive_next();
+                self.on_arrival(request);
+                if self.config.concurrency.is_none() && self.trace[request].dependencies.is_empty() {
+                    self.schedule_next_arrival();
                 }
             }
-            Event::Ask { request, tried } => self.ask(request, tried),
-            Event::Decide { request, router, tried } => self.decide_at(request, router, tried),
+            Event::SendRouteRequest { request, attempt } => self.send_route_request(request, attempt),
+            Event::RouteRequestReceived { request, router, attempt } => self.on_route_request(request, router, attempt),
             Event::TickQueues { shard } => self.tick_queues(shard),
             Event::Submit { worker, request } => {
                 self.submit(worker, request);
                 self.step(worker)?;
             }
-            Event::Stepped { worker } => {
-                self.stepped(worker);
+            Event::StepFinished { worker } => {
+                self.on_step_finished(worker);
                 self.step(worker)?;
             }
-            Event::News { worker, events, report } => self.hear(worker, events, report)?,
-            Event::Confirmed { request, number } => self.record_progress(request, RouteNote::Admitted(number)),
-            Event::Prefilled(request) => self.record_progress(request, RouteNote::Prefilled),
-            Event::Ended(request) => {
-                self.ended(request);
+            Event::WorkerUpdate { worker, events, report } => self.on_worker_update(worker, events, report)?,
+            Event::Admitted { request, number } => self.record_progress(request, RequestProgress::Admitted(number)),
+            Event::Prefilled(request) => self.record_progress(request, RequestProgress::Prefilled),
+            Event::Completed(request) => {
+                self.on_completed(request);
                 self.release(request);
             }
             Event::KillOwner => self.kill_owner(),
-            Event::Noticed { gateway, router } => self.noticed(gateway, router),
-            Event::TakeOver { router } => self.take_over(router)?,
-            Event::Snapshot { worker } => self.snapshot(worker),
-            Event::Inventory { worker, blocks } => self.take_inventory(worker, &blocks)?,
+            Event::RouterDown { gateway, router } => self.on_router_down(gateway, router),
+            Event::StartFailover { router } => self.start_failover(router)?,
+            Event::SnapshotRequested { worker } => self.send_snapshot(worker),
+            Event::SnapshotReceived { worker, blocks } => self.apply_snapshot(worker, &blocks)?,
         }
         Ok(())
     }
 }
 
-fn build_catalog(setup: &Setup, card: &ModelCard, workers: &[SimWorker]) -> Catalog {
+fn build_catalog(config: &SimConfig, card: &ModelCard, workers: &[SimWorker]) -> Catalog {
     let workers = workers.iter().map(|worker| CatalogWorker {
         id: worker.id.clone(),
         incarnation: worker.incarnation,
         limits: EngineLimits {
-            sequences_max: setup.sequences,
-            waiting_max: WAITING_MAX,
-            batch_tokens_max: setup.step_tokens,
-            kv_blocks: setup.blocks,
+            max_num_seqs: config.max_num_seqs,
+            max_waiting: MAX_WAITING,
+            max_num_batched_tokens: config.max_num_batched_tokens,
+            kv_blocks: config.kv_blocks,
         },
-        role: Role::default(),
+        role: WorkerRole::default(),
         suspect: false,
         labels: Arc::default(),
     });
     let model = CatalogModel { card: card.clone(), bundle: None, workers: workers.collect() };
-    Catalog { models: [(VersionedModel::of(card), model)].into(), ..Catalog::default() }
+    Catalog { models: [(VersionedModel::from_card(card), model)].into(), ..Catalog::default() }
 }
 
-fn options(setup: &Setup) -> ModelOptions {
+fn model_options(config: &SimConfig) -> ModelOptions {
     ModelOptions {
         path: None,
         served_name: None,
         kv_bytes: 0,
-        sequences_max: setup.sequences,
-        waiting_max: WAITING_MAX,
-        batch_tokens_max: setup.step_tokens,
+        max_num_seqs: config.max_num_seqs,
+        max_waiting: MAX_WAITING,
+        max_num_batched_tokens: config.max_num_batched_tokens,
         identity: Default::default(),
     }
 }
 
-fn check(setup: &Setup, asked: &[Asked]) -> Result<(), SimError> {
-    if setup.workers == 0 || setup.gateways == 0 {
-        return Err(SimError::Setup("at least one worker and one gateway are needed".to_owned()));
+fn validate(config: &SimConfig, trace: &[TraceRequest]) -> Result<(), SimError> {
+    if config.workers == 0 || config.gateways == 0 {
+        return Err(SimError::InvalidConfig("at least one worker and one gateway are needed".to_owned()));
     }
-    if setup.gateways == 1 && setup.faults != crate::config::Faults::default() {
-        return Err(SimError::Setup("kills and freezes need at least two gateways".to_owned()));
+    if config.gateways == 1 && config.faults != crate::config::FaultSchedule::default() {
+        return Err(SimError::InvalidConfig("fault injection requires at least two gateways".to_owned()));
     }
-    let longest = asked.iter().enumerate().max_by_key(|(_, one)| one.prompt + one.answer);
-    let needed = longest.map_or(0, |(_, one)| (one.prompt + one.answer + 1).div_ceil(crate::config::BLOCK));
-    if needed > setup.blocks {
-        let at = longest.map_or(0, |(at, _)| at + 1);
-        let blocks = setup.blocks;
-        return Err(SimError::Setup(format!("request {at} needs {needed} KV blocks, a worker has {blocks}")));
+    let longest = trace.iter().enumerate().max_by_key(|(_, request)| request.prompt_tokens + request.output_tokens);
+    let needed = longest.map_or(0, |(_, request)| (request.prompt_tokens + request.output_tokens + 1).div_ceil(crate::config::BLOCK_SIZE));
+    if needed > config.kv_blocks {
+        let index = longest.map_or(0, |(index, _)| index + 1);
+        let blocks = config.kv_blocks;
+        return Err(SimError::InvalidConfig(format!("request {index} needs {needed} KV blocks, a worker has {blocks}")));
     }
     Ok(())
 }
 
-/// Alone on an idle worker, from its coming to its first token: what a prompt of so many uncached tokens takes, milliseconds.
+/// Returns the TTFT of a prompt with `uncached` tokens on an idle worker.
 #[must_use]
-pub fn alone_ms(timing: &Timing, uncached: u32, step_tokens: u32) -> f64 {
-    timing.prefill(u64::from(uncached.max(1)), step_tokens).as_secs_f64() * 1e3
+pub fn unloaded_ttft_ms(timing: &TimingModel, uncached: u32, max_num_batched_tokens: u32) -> f64 {
+    timing.prefill_time(u64::from(uncached.max(1)), max_num_batched_tokens).as_secs_f64() * 1e3
 }
 
-/// All workers are in their first life.
-const LIFE: Incarnation = Incarnation(1);
+/// Simulated workers never restart.
+const WORKER_INCARNATION: Incarnation = Incarnation(1);

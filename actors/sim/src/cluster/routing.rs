@@ -1,8 +1,7 @@
-//! From an arrival to a worker: which gateway, which router, which decision; as the product's client and shard do it.
+//! Simulates the request path from the load balancer through a gateway and router to a worker.
 //!
-//! A gateway asks the first two routers of its own ranking in turn; when neither decides it takes the less loaded of two
-//! drawn, by the last accounts it heard. A frozen gateway does nothing until it thaws; the load balancer stops giving it
-//! requests [`BALANCER_NOTICES`] after it froze.
+//! A gateway tries its two highest-ranked routers, then falls back to power of two choices on
+//! reported load.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,171 +9,167 @@ use std::time::Duration;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
-use starling_router::core::decision::Decision;
+use starling_router::core::decision::RoutingDecision;
 use starling_balance::PickStrategy;
-use starling_router::sharding::rendezvous::rank;
-use starling_router::sharding::rendezvous::slot_of;
+use starling_router::sharding::rendezvous::rank_routers;
+use starling_router::sharding::rendezvous::partition_for;
 
-use super::Cluster;
+use super::SimCluster;
 use super::Event;
-use super::Router;
-use super::Served;
-use super::alone_ms;
-use crate::config::BLOCK;
+use super::RouterState;
+use super::RequestStats;
+use super::unloaded_ttft_ms;
+use crate::config::BLOCK_SIZE;
 use crate::trace::mix;
 use crate::trace::write_tokens;
 
-/// Token ids that made-up prompts use.
-const VOCABULARY: u32 = 256;
-/// Routers asked before a gateway decides by itself.
-const ROUTERS_TRIED: usize = 2;
-/// How long a load balancer goes on to give requests to a gateway that does not answer.
-const BALANCER_NOTICES: Duration = Duration::from_secs(2);
-/// One decision of so many is compared with the best there was.
-const SAMPLED: usize = 8;
+const VOCAB_SIZE: u32 = 256;
+const MAX_ROUTE_ATTEMPTS: usize = 2;
+/// Time until the load balancer stops sending requests to a frozen gateway.
+const GATEWAY_EJECTION_DELAY: Duration = Duration::from_secs(2);
+/// Regret is measured for one in this many requests.
+const REGRET_SAMPLE_INTERVAL: usize = 8;
 
-impl Cluster<'_> {
-    /// Routers as a gateway ranks them for this model, by its own view of who is alive.
-    pub(super) fn ranked(&self, gateway: usize) -> Vec<usize> {
-        let slot = slot_of(None, None, 1);
+impl SimCluster<'_> {
+    /// Ranks the routers that `gateway` considers alive by rendezvous hashing.
+    pub(super) fn ranked_routers(&self, gateway: usize) -> Vec<usize> {
+        let slot = partition_for(None, None, 1);
         let alive = self.gateways[gateway].routers.clone();
-        let place = |node| self.nodes.iter().position(|known| *known == node);
-        rank(&self.model.name, slot, alive).into_iter().filter_map(place).collect()
+        let index_of = |node| self.nodes.iter().position(|candidate| *candidate == node);
+        rank_routers(&self.model.name, slot, alive).into_iter().filter_map(index_of).collect()
     }
 
-    pub(super) fn arrive(&mut self, request: usize) {
-        let asked = &self.asked[request];
-        let tokens = self.prompt(request);
-        let base = tokens.len() as u32 - asked.pieces.iter().map(|piece| piece.tokens).sum::<u32>();
-        let hashes: Arc<[BlockHash]> = block_hashes(self.seed, &tokens, BLOCK as usize).into();
-        let served = Served { at: self.now, index: request, prompt: tokens.len() as u32, base, ..Served::default() };
-        let gateway = self.balance(request);
-        let live = &mut self.live[request];
-        (live.tokens, live.hashes, live.served, live.gateway) = (Some(tokens), hashes, served, gateway);
-        let held = self.thaws(gateway).map_or(Duration::ZERO, |thaws| thaws - self.now);
-        self.after(held, Event::Ask { request, tried: 0 });
+    pub(super) fn on_arrival(&mut self, request: usize) {
+        let spec = &self.trace[request];
+        let tokens = self.build_prompt(request);
+        let parent_tokens = tokens.len() as u32 - spec.segments.iter().map(|segment| segment.tokens).sum::<u32>();
+        let hashes: Arc<[BlockHash]> = block_hashes(self.seed, &tokens, BLOCK_SIZE as usize).into();
+        let stats = RequestStats { arrived_at: self.now, index: request, prompt_tokens: tokens.len() as u32, parent_tokens, ..RequestStats::default() };
+        let gateway = self.pick_gateway(request);
+        let state = &mut self.requests[request];
+        (state.tokens, state.hashes, state.stats, state.gateway) = (Some(tokens), hashes, stats, gateway);
+        let delay = self.frozen_until(gateway).map_or(Duration::ZERO, |until| until - self.now);
+        self.schedule(delay, Event::SendRouteRequest { request, attempt: 0 });
     }
 
-    /// Prompt and answer of the one it goes on from, then its own pieces.
-    fn prompt(&mut self, request: usize) -> Arc<[TokenId]> {
-        let asked = &self.asked[request];
-        let mut tokens = Vec::with_capacity(asked.prompt as usize);
-        if let Some(base) = asked.after.first() {
-            let base = &mut self.live[*base];
-            tokens.extend_from_slice(base.tokens.as_deref().unwrap_or_default());
-            tokens.extend_from_slice(&base.said);
+    /// Concatenates the parent's prompt and output with the request's own segments.
+    fn build_prompt(&mut self, request: usize) -> Arc<[TokenId]> {
+        let spec = &self.trace[request];
+        let mut tokens = Vec::with_capacity(spec.prompt_tokens as usize);
+        if let Some(parent) = spec.dependencies.first() {
+            let parent = &mut self.requests[*parent];
+            tokens.extend_from_slice(parent.tokens.as_deref().unwrap_or_default());
+            tokens.extend_from_slice(&parent.output);
         }
-        write_tokens(&asked.pieces, VOCABULARY, &mut tokens);
-        for before in &asked.after {
-            self.live[*before].followers.retain(|follower| *follower != request);
-            self.forget_text(*before);
+        write_tokens(&spec.segments, VOCAB_SIZE, &mut tokens);
+        for dependency in &spec.dependencies {
+            self.requests[*dependency].dependents.retain(|dependent| *dependent != request);
+            self.free_unused_tokens(*dependency);
         }
         tokens.into()
     }
 
-    /// Text that nobody goes on from is not kept.
-    pub(super) fn forget_text(&mut self, request: usize) {
-        let live = &mut self.live[request];
-        if live.done && live.followers.is_empty() {
-            (live.tokens, live.said) = (None, Vec::new());
+    /// Frees a completed request's tokens once no dependent needs them.
+    pub(super) fn free_unused_tokens(&mut self, request: usize) {
+        let state = &mut self.requests[request];
+        if state.done && state.dependents.is_empty() {
+            (state.tokens, state.output) = (None, Vec::new());
         }
     }
 
-    /// The load balancer's choice: any gateway, but not one that has not answered for a while.
-    fn balance(&self, request: usize) -> usize {
+    /// Picks a random gateway, skipping one the load balancer has ejected.
+    fn pick_gateway(&self, request: usize) -> usize {
         let count = self.gateways.len() as u64;
-        let drawn = (mix(self.setup.seed ^ 0xba1a, request as u64) % count) as usize;
+        let sampled = (mix(self.config.seed ^ 0xba1a, request as u64) % count) as usize;
         match self.frozen {
             Some((gateway, from, until))
-                if gateway == drawn && (from + BALANCER_NOTICES..until).contains(&self.now) && count > 1 =>
+                if gateway == sampled && (from + GATEWAY_EJECTION_DELAY..until).contains(&self.now) && count > 1 =>
             {
-                (drawn + 1 + (mix(request as u64, 7) % (count - 1)) as usize) % count as usize
+                (sampled + 1 + (mix(request as u64, 7) % (count - 1)) as usize) % count as usize
             }
-            _ => drawn,
+            _ => sampled,
         }
     }
 
-    /// When a gateway that stands still now goes on.
-    pub(super) fn thaws(&self, gateway: usize) -> Option<Duration> {
+    /// Returns when `gateway` resumes, if it is currently frozen.
+    pub(super) fn frozen_until(&self, gateway: usize) -> Option<Duration> {
         self.frozen
             .filter(|(frozen, from, until)| *frozen == gateway && (*from..*until).contains(&self.now))
             .map(|(_, _, until)| until)
     }
 
-    pub(super) fn ask(&mut self, request: usize, tried: usize) {
-        let gateway = self.live[request].gateway;
-        if self.setup.decide_apart {
+    pub(super) fn send_route_request(&mut self, request: usize, attempt: usize) {
+        let gateway = self.requests[request].gateway;
+        if self.config.per_gateway_routing {
             self.route(request, gateway);
             return;
         }
-        match self.ranked(gateway).get(tried).filter(|_| tried < ROUTERS_TRIED) {
+        match self.ranked_routers(gateway).get(attempt).filter(|_| attempt < MAX_ROUTE_ATTEMPTS) {
             Some(router) => {
-                let way = if *router == gateway { Duration::ZERO } else { self.setup.wire };
-                self.after(way, Event::Decide { request, router: *router, tried });
+                let delay = if *router == gateway { Duration::ZERO } else { self.config.network_latency };
+                self.schedule(delay, Event::RouteRequestReceived { request, router: *router, attempt });
             }
-            None => self.fall_back(request),
+            None => self.route_fallback(request),
         }
     }
 
-    pub(super) fn decide_at(&mut self, request: usize, router: usize, tried: usize) {
-        let own = router == self.live[request].gateway;
+    pub(super) fn on_route_request(&mut self, request: usize, router: usize, attempt: usize) {
+        let is_local = router == self.requests[request].gateway;
         match self.routers[router] {
-            Router::Decides(shard) => self.route(request, shard),
-            // A dead process refuses, one that does not know the workers yet says so: the answer comes back at once.
-            Router::Dead | Router::Standby | Router::Rebuilding => {
-                let way = if own { Duration::ZERO } else { self.setup.wire };
-                self.after(way, Event::Ask { request, tried: tried + 1 });
+            RouterState::Active(shard) => self.route(request, shard),
+            // These routers fail fast, so the gateway retries without a timeout.
+            RouterState::Dead | RouterState::Standby | RouterState::Rebuilding => {
+                let delay = if is_local { Duration::ZERO } else { self.config.network_latency };
+                self.schedule(delay, Event::SendRouteRequest { request, attempt: attempt + 1 });
             }
         }
     }
 
-    /// A worker was found.
-    pub(super) fn granted(&mut self, request: usize, decision: &Decision) {
+    pub(super) fn on_routed(&mut self, request: usize, decision: &RoutingDecision) {
         let worker = self.workers.iter().position(|worker| worker.id == decision.worker).unwrap_or_default();
-        let live = &mut self.live[request];
-        (live.served.worker, live.served.predicted) = (worker, decision.hit_blocks * BLOCK);
-        if request.is_multiple_of(SAMPLED) {
-            self.compare(request);
+        let state = &mut self.requests[request];
+        (state.stats.worker, state.stats.predicted_cached_tokens) = (worker, decision.hit_blocks * BLOCK_SIZE);
+        if request.is_multiple_of(REGRET_SAMPLE_INTERVAL) {
+            self.record_regret(request);
         }
     }
 
-    /// How much sooner the answer could have begun, by what the engines really have to do.
-    fn compare(&mut self, request: usize) {
-        let found = self.index.matches(&self.live[request].hashes, usize::MAX);
-        let Served { worker: chosen, prompt, .. } = self.live[request].served;
-        let wait = |at: usize| {
-            let worker = &self.workers[at];
-            let held = found.iter().find(|hit| hit.worker == worker.id);
-            let hit = held.map_or(0, |hit| hit.depth as u32 * BLOCK);
-            let left = if worker.stepping.is_some() { worker.until.saturating_sub(self.now) } else { Duration::ZERO };
+    /// Records the TTFT gap between the chosen and the best worker, using actual engine state.
+    fn record_regret(&mut self, request: usize) {
+        let matches = self.index.matches(&self.requests[request].hashes, usize::MAX);
+        let RequestStats { worker: chosen, prompt_tokens, .. } = self.requests[request].stats;
+        let ttft_ms = |index: usize| {
+            let worker = &self.workers[index];
+            let overlap = matches.iter().find(|hit| hit.worker == worker.id);
+            let hit = overlap.map_or(0, |hit| hit.depth as u32 * BLOCK_SIZE);
+            let step_remaining = if worker.current_step.is_some() { worker.step_ends_at.saturating_sub(self.now) } else { Duration::ZERO };
             let queued =
                 u32::try_from(starling_engine::Engine::load(&worker.engine).prefill_tokens).unwrap_or(u32::MAX);
-            let work = prompt.saturating_sub(hit).max(1).saturating_add(queued);
-            left.as_secs_f64() * 1e3 + alone_ms(&self.setup.timing, work, self.setup.step_tokens)
+            let prefill_tokens = prompt_tokens.saturating_sub(hit).max(1).saturating_add(queued);
+            step_remaining.as_secs_f64() * 1e3 + unloaded_ttft_ms(&self.config.timing, prefill_tokens, self.config.max_num_batched_tokens)
         };
-        let best = (0..self.workers.len()).map(wait).min_by(f64::total_cmp).unwrap_or_default();
-        let regret = wait(chosen) - best;
-        self.run.regrets.push(regret);
+        let best = (0..self.workers.len()).map(ttft_ms).min_by(f64::total_cmp).unwrap_or_default();
+        let regret = ttft_ms(chosen) - best;
+        self.result.regrets_ms.push(regret);
     }
 
-    fn fall_back(&mut self, request: usize) {
-        self.run.fallbacks += 1;
-        let own = &self.gateways[self.live[request].gateway].own;
+    fn route_fallback(&mut self, request: usize) {
+        self.result.fallbacks += 1;
+        let inflight = &self.gateways[self.requests[request].gateway].inflight;
         let reported = self.load_reports.iter().map(|latest| {
             latest.as_ref().map_or(0, |(_, report)| report.load.running + report.load.waiting)
         });
-        let loads: Vec<u32> = reported.zip(own).map(|(reported, own)| reported.max(*own)).collect();
-        let draw = mix(self.setup.seed ^ 0xfa11, request as u64);
-        let Some(worker) = PickStrategy::PowerOfTwoChoices(draw).pick(loads.len(), |index| loads[index]) else { return };
-        self.live[request].served.worker = worker;
-        self.send(request, 1);
+        let loads: Vec<u32> = reported.zip(inflight).map(|(reported, inflight)| reported.max(*inflight)).collect();
+        let random = mix(self.config.seed ^ 0xfa11, request as u64);
+        let Some(worker) = PickStrategy::PowerOfTwoChoices(random).pick(loads.len(), |index| loads[index]) else { return };
+        self.requests[request].stats.worker = worker;
+        self.send_to_worker(request, 1);
     }
 
-    /// To its worker, so many hops away.
-    pub(super) fn send(&mut self, request: usize, hops: u32) {
-        let live = &self.live[request];
-        let worker = live.served.worker;
-        self.gateways[live.gateway].own[worker] += 1;
-        self.after(self.setup.wire * hops, Event::Submit { worker, request });
+    pub(super) fn send_to_worker(&mut self, request: usize, hops: u32) {
+        let state = &self.requests[request];
+        let worker = state.stats.worker;
+        self.gateways[state.gateway].inflight[worker] += 1;
+        self.schedule(self.config.network_latency * hops, Event::Submit { worker, request });
     }
 }

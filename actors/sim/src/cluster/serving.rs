@@ -1,4 +1,4 @@
-//! What engines do with requests, and what gateways and routers hear of it.
+//! Runs engine steps and delivers their tokens, KV events and load reports.
 
 use std::sync::Arc;
 
@@ -7,147 +7,147 @@ use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
 use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
-use starling_protocol::decision::Outcome;
+use starling_protocol::decision::RequestOutcome;
 use starling_protocol::load::LoadReport;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RequestProgress;
 
-use super::Cluster;
+use super::SimCluster;
 use super::Event;
-use super::Following;
-use super::LIFE;
+use super::SubscriptionState;
+use super::WORKER_INCARNATION;
 use super::SimError;
 
-impl Cluster<'_> {
+impl SimCluster<'_> {
     pub(super) fn submit(&mut self, worker: usize, request: usize) {
-        let live = &mut self.live[request];
-        let prompt: Arc<[TokenId]> = live.tokens.clone().unwrap_or_default();
-        if live.followers.is_empty() {
-            live.tokens = None;
+        let state = &mut self.requests[request];
+        let prompt: Arc<[TokenId]> = state.tokens.clone().unwrap_or_default();
+        if state.dependents.is_empty() {
+            state.tokens = None;
         }
         let sequence = SequenceRequest {
             id: SequenceId(request as u64),
             prompt,
-            answered: 0,
+            resumed_tokens: 0,
             hash_seed: self.seed,
             sampling: SamplingParams::greedy(),
             stop: StopParams {
-                tokens_max: self.asked[request].answer,
-                tokens_min: 0,
+                max_tokens: self.trace[request].output_tokens,
+                min_tokens: 0,
                 token_ids: Vec::new(),
                 ignore_eos: true,
             },
             logprobs: None,
             priority: 0,
-            guide: None,
+            structured_output: None,
         };
-        // One that is refused counts as failed: it never ends.
-        let Ok(number) = self.workers[worker].submit(sequence) else { return };
-        self.after(self.setup.wire * 2, Event::Confirmed { request, number });
-        self.tell(worker, Vec::new());
+        // A rejected request never completes and counts as failed.
+        let Ok(admission_seq) = self.workers[worker].submit(sequence) else { return };
+        self.schedule(self.config.network_latency * 2, Event::Admitted { request, number: admission_seq });
+        self.send_worker_update(worker, Vec::new());
     }
 
     pub(super) fn step(&mut self, worker: usize) -> Result<(), SimError> {
-        if let Some((takes, started)) = self.workers[worker].begin(self.now)? {
+        if let Some((duration, started)) = self.workers[worker].begin_step(self.now)? {
             for id in started {
-                let served = &mut self.live[id.0 as usize].served;
-                served.queued = self.now.saturating_sub(served.at);
+                let stats = &mut self.requests[id.0 as usize].stats;
+                stats.queue_time = self.now.saturating_sub(stats.arrived_at);
             }
-            self.after(takes, Event::Stepped { worker });
+            self.schedule(duration, Event::StepFinished { worker });
         }
         Ok(())
     }
 
-    pub(super) fn stepped(&mut self, worker: usize) {
+    pub(super) fn on_step_finished(&mut self, worker: usize) {
         let Some(output) = self.workers[worker].end_step() else { return };
         for delta in output.deltas {
             self.deliver(&delta);
         }
-        self.tell(worker, output.events);
+        self.send_worker_update(worker, output.events);
     }
 
-    /// Tokens reach the gateway; one that stands still reads them when it goes on.
+    /// Delivers tokens to the gateway, delayed until it resumes if frozen.
     fn deliver(&mut self, delta: &SequenceDelta) {
         let request = delta.id.0 as usize;
-        let gateway = self.live[request].gateway;
-        let arrived = self.thaws(gateway).unwrap_or(self.now) + self.setup.wire;
-        let live = &mut self.live[request];
-        live.served.cached += delta.cached_tokens.unwrap_or(0);
-        live.count += delta.tokens.len() as u32;
-        if !live.followers.is_empty() {
-            live.said.extend(delta.tokens.iter().map(|token| token.id));
+        let gateway = self.requests[request].gateway;
+        let arrived = self.frozen_until(gateway).unwrap_or(self.now) + self.config.network_latency;
+        let state = &mut self.requests[request];
+        state.stats.cached_tokens += delta.cached_tokens.unwrap_or(0);
+        state.num_output_tokens += delta.tokens.len() as u32;
+        if !state.dependents.is_empty() {
+            state.output.extend(delta.tokens.iter().map(|token| token.id));
         }
-        let first = live.first.is_none();
-        if first {
-            live.first = Some(arrived);
-            live.served.ttft = arrived - live.served.at;
+        let is_first = state.first_token_at.is_none();
+        if is_first {
+            state.first_token_at = Some(arrived);
+            state.stats.ttft = arrived - state.stats.arrived_at;
         }
-        let over = delta.finish.is_some();
-        if over {
-            live.done = true;
-            live.served.e2e = arrived - live.served.at;
-            live.served.answer = live.count;
-            let gaps = live.count.saturating_sub(1).max(1);
-            live.served.itl_mean = live.served.e2e.saturating_sub(live.served.ttft) / gaps;
+        let is_finished = delta.finish.is_some();
+        if is_finished {
+            state.done = true;
+            state.stats.e2e = arrived - state.stats.arrived_at;
+            state.stats.output_tokens = state.num_output_tokens;
+            let gaps = state.num_output_tokens.saturating_sub(1).max(1);
+            state.stats.itl_mean = state.stats.e2e.saturating_sub(state.stats.ttft) / gaps;
         }
-        let way = arrived + self.setup.wire - self.now;
-        if first {
-            self.after(way, Event::Prefilled(request));
+        let delay = arrived + self.config.network_latency - self.now;
+        if is_first {
+            self.schedule(delay, Event::Prefilled(request));
         }
-        if over {
-            self.after(way, Event::Ended(request));
+        if is_finished {
+            self.schedule(delay, Event::Completed(request));
         }
     }
 
-    /// The gateway has the whole answer: everything held for it goes back, and who waited for it comes.
-    pub(super) fn ended(&mut self, request: usize) {
-        self.run.ended.push(self.now);
-        let live = &self.live[request];
-        let outcome = Outcome { answer_tokens: live.count, ..Outcome::default() };
-        let (gateway, worker) = (live.gateway, live.served.worker);
-        self.record_progress(request, RouteNote::Ended(outcome));
-        self.live[request].hashes = Arc::default();
-        let own = &mut self.gateways[gateway].own[worker];
-        *own = own.saturating_sub(1);
-        for follower in self.live[request].followers.clone() {
-            self.live[follower].waits -= 1;
-            if self.live[follower].waits == 0 {
-                self.after(self.asked[follower].at, Event::Arrive(follower));
+    /// Records a completion and schedules the requests it unblocks.
+    pub(super) fn on_completed(&mut self, request: usize) {
+        self.result.completion_times.push(self.now);
+        let state = &self.requests[request];
+        let outcome = RequestOutcome { answer_tokens: state.num_output_tokens, ..RequestOutcome::default() };
+        let (gateway, worker) = (state.gateway, state.stats.worker);
+        self.record_progress(request, RequestProgress::Completed(outcome));
+        self.requests[request].hashes = Arc::default();
+        let inflight = &mut self.gateways[gateway].inflight[worker];
+        *inflight = inflight.saturating_sub(1);
+        for dependent in self.requests[request].dependents.clone() {
+            self.requests[dependent].pending_dependencies -= 1;
+            if self.requests[dependent].pending_dependencies == 0 {
+                self.schedule(self.trace[dependent].arrival_offset, Event::Arrive(dependent));
             }
         }
-        self.forget_text(request);
-        // In a closed loop a session keeps its place until its last turn.
-        if self.setup.concurrency.is_some() && self.live[request].followers.is_empty() {
-            self.arrive_next();
+        self.free_unused_tokens(request);
+        // In closed-loop mode a session holds its concurrency slot until its last turn.
+        if self.config.concurrency.is_some() && self.requests[request].dependents.is_empty() {
+            self.schedule_next_arrival();
         }
     }
 
-    fn tell(&mut self, worker: usize, events: Vec<KvEvent>) {
+    fn send_worker_update(&mut self, worker: usize, events: Vec<KvEvent>) {
         let report = self.workers[worker].report(self.now).map(Box::new);
         if !events.is_empty() || report.is_some() {
-            self.after(self.setup.wire, Event::News { worker, events, report });
+            self.schedule(self.config.network_latency, Event::WorkerUpdate { worker, events, report });
         }
     }
 
-    pub(super) fn hear(
+    pub(super) fn on_worker_update(
         &mut self,
         worker: usize,
         events: Vec<KvEvent>,
         report: Option<Box<LoadReport>>,
     ) -> Result<(), SimError> {
-        match &mut self.following[worker] {
-            Following::Nobody => {}
-            Following::Catching(waiting) => waiting.extend(events),
-            Following::Live => {
+        match &mut self.subscriptions[worker] {
+            SubscriptionState::Unsubscribed => {}
+            SubscriptionState::Syncing(buffered) => buffered.extend(events),
+            SubscriptionState::Synced => {
                 for event in &events {
-                    self.index.apply(&self.workers[worker].id, LIFE, event)?;
+                    self.index.apply(&self.workers[worker].id, WORKER_INCARNATION, event)?;
                 }
             }
         }
         if let Some(report) = report {
             for core in self.shards.iter_mut().flatten() {
-                core.update_load(&self.workers[worker].id, LIFE, self.now, &report);
+                core.update_load(&self.workers[worker].id, WORKER_INCARNATION, self.now, &report);
             }
             self.load_reports[worker] = Some((self.now, *report));
         }

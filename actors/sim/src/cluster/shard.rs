@@ -7,57 +7,58 @@ use std::time::Instant;
 use starling_ids::BlockHash;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
-use starling_kv::index::Holder;
+use starling_kv::index::CacheOwner;
 use starling_kv::index::Overlap;
 use starling_kv::index::PrefixIndex;
-use starling_protocol::constraints::Wishes;
-use starling_protocol::routing::RouteNote;
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::routing::RequestProgress;
 use starling_protocol::routing::RouteRequest;
 use starling_router::core::Effect;
 use starling_router::core::QUEUE_TICK_INTERVAL;
 use starling_router::core::RouteId;
 use starling_router::core::RouteInput;
 use starling_router::core::RouterCore;
-use starling_router::core::decision::Decision;
-use starling_router::core::dispatch::Caches;
+use starling_router::core::decision::RoutingDecision;
+use starling_router::core::dispatch::CacheIndex;
 use starling_router::policy::PolicyError;
 
-use super::Cluster;
+use super::SimCluster;
 use super::Event;
-use super::LIFE;
-use super::Router;
+use super::WORKER_INCARNATION;
+use super::RouterState;
 
-/// Long enough that no request expires, so that policies are compared on the latency of all requests.
+/// Long enough that no request expires, so that policies are compared on the latency of all
+/// requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 
-/// What the shard knows of the caches.
-struct Known<'a>(&'a PrefixIndex);
+/// Adapts the prefix index to the router's cache lookup interface.
+struct IndexLookup<'a>(&'a PrefixIndex);
 
-impl Caches for Known<'_> {
+impl CacheIndex for IndexLookup<'_> {
     fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
         let mut overlaps = Vec::new();
         self.0.overlaps(chain, &mut overlaps);
         overlaps
     }
 
-    fn who(&self, holder: Holder) -> Option<WorkerId> {
-        self.0.who(holder).map(|(worker, ..)| worker)
+    fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
+        self.0.resolve_owner(owner).map(|(worker, ..)| worker)
     }
 
-    /// All workers tell of their blocks.
-    fn gave(&self, _: &Decision, _: &[BlockHash], _: u32) {}
+    /// No approximate indexing is needed: all simulated workers publish KV events.
+    fn record_dispatch(&self, _: &RoutingDecision, _: &[BlockHash], _: u32) {}
 }
 
-impl Cluster<'_> {
+impl SimCluster<'_> {
     /// Starts a shard with the workers' latest load reports and returns its index.
     pub(super) fn start_shard(&mut self) -> Result<usize, PolicyError> {
         let shard = self.shards.len();
-        let seed = self.setup.seed.wrapping_add(shard as u64);
-        let mut core = RouterCore::new(self.setup.policy.clone(), self.setup.queue.clone(), seed)?;
+        let seed = self.config.seed.wrapping_add(shard as u64);
+        let mut core = RouterCore::new(self.config.policy.clone(), self.config.queue.clone(), seed)?;
         core.update_catalog(self.catalog.clone());
         for (worker, latest) in self.workers.iter().zip(&self.load_reports) {
             if let Some((received_at, report)) = latest {
-                core.update_load(&worker.id, LIFE, *received_at, report);
+                core.update_load(&worker.id, WORKER_INCARNATION, *received_at, report);
             }
         }
         self.shards.push(Some(core));
@@ -70,30 +71,30 @@ impl Cluster<'_> {
         let mut queued: Vec<_> = core.queued_routes().collect();
         queued.sort_unstable();
         for id in queued {
-            self.after(self.setup.wire, Event::Ask { request: id.0 as usize, tried: 1 });
+            self.schedule(self.config.network_latency, Event::SendRouteRequest { request: id.0 as usize, attempt: 1 });
         }
     }
 
     pub(super) fn route(&mut self, request: usize, shard: usize) {
         let Some(core) = &mut self.shards[shard] else { return };
-        let live = &mut self.live[request];
-        live.shard = Some(shard);
+        let state = &mut self.requests[request];
+        state.shard = Some(shard);
         let input = RouteInput {
             request: RouteRequest {
                 request: RequestId(request as u128),
                 model: self.model.clone(),
-                hashes: live.hashes.to_vec(),
-                prompt_tokens: live.served.prompt,
-                answer_tokens_max: self.context,
+                hashes: state.hashes.to_vec(),
+                prompt_tokens: state.stats.prompt_tokens,
+                max_output_tokens: self.context_length,
                 exclude: Vec::new(),
                 failed: Vec::new(),
                 choices: 1,
                 session: None,
-                may_wait: self.setup.queue.is_some() && !self.setup.decide_apart,
-                begun: false,
+                allow_queueing: self.config.queue.is_some() && !self.config.per_gateway_routing,
+                is_resumed: false,
                 weight: 1,
-                wishes: Wishes::default(),
-                leaves: None,
+                constraints: RoutingConstraints::default(),
+                migrate_from: None,
                 best_effort: false,
             },
             tenant: Arc::default(),
@@ -102,20 +103,20 @@ impl Cluster<'_> {
             origin: None,
         };
         let started = Instant::now();
-        let caches = Known(&self.index);
-        core.route(RouteId(request as u64), input, &caches.overlaps(&live.hashes), &caches, self.now);
-        self.run.deciding += started.elapsed();
+        let caches = IndexLookup(&self.index);
+        core.route(RouteId(request as u64), input, &caches.overlaps(&state.hashes), &caches, self.now);
+        self.result.routing_time += started.elapsed();
         self.apply_effects(shard);
     }
 
-    pub(super) fn record_progress(&mut self, request: usize, progress: RouteNote) {
-        if let Some(core) = self.live[request].shard.and_then(|shard| self.shards[shard].as_mut()) {
+    pub(super) fn record_progress(&mut self, request: usize, progress: RequestProgress) {
+        if let Some(core) = self.requests[request].shard.and_then(|shard| self.shards[shard].as_mut()) {
             core.record_progress(RouteId(request as u64), progress, self.now);
         }
     }
 
     pub(super) fn release(&mut self, request: usize) {
-        if let Some(shard) = self.live[request].shard.take() {
+        if let Some(shard) = self.requests[request].shard.take() {
             self.dispatch(shard, |core, caches, now| core.release(RouteId(request as u64), caches, now));
         }
     }
@@ -125,12 +126,13 @@ impl Cluster<'_> {
         self.dispatch(shard, |core, caches, now| core.tick_queues(caches, now));
     }
 
-    /// Runs an operation that may dispatch queued requests. It counts as routing time if any are queued.
-    fn dispatch(&mut self, shard: usize, operation: impl FnOnce(&mut RouterCore, &Known<'_>, Duration)) {
+    /// Runs an operation that may dispatch queued requests. It counts as routing time if any are
+    /// queued.
+    fn dispatch(&mut self, shard: usize, operation: impl FnOnce(&mut RouterCore, &IndexLookup<'_>, Duration)) {
         let Some(core) = &mut self.shards[shard] else { return };
         let started = (core.num_queued() > 0).then(Instant::now);
-        operation(core, &Known(&self.index), self.now);
-        self.run.deciding += started.map_or(Duration::ZERO, |started| started.elapsed());
+        operation(core, &IndexLookup(&self.index), self.now);
+        self.result.routing_time += started.map_or(Duration::ZERO, |started| started.elapsed());
         self.apply_effects(shard);
     }
 
@@ -139,19 +141,20 @@ impl Cluster<'_> {
             match effect {
                 Effect::Routed(id, assignment) => {
                     let request = id.0 as usize;
-                    let gateway = self.live[request].gateway;
-                    let is_local = self.setup.decide_apart || self.routers[gateway] == Router::Decides(shard);
-                    self.granted(request, &assignment.decision);
-                    self.send(request, if is_local { 1 } else { 2 });
+                    let gateway = self.requests[request].gateway;
+                    let is_local = self.config.per_gateway_routing || self.routers[gateway] == RouterState::Active(shard);
+                    self.on_routed(request, &assignment.decision);
+                    self.send_to_worker(request, if is_local { 1 } else { 2 });
                 }
-                Effect::Queued(_) => self.run.waited += 1,
-                // A rejected request never completes and is reported as failed. Migration and metrics are not simulated.
+                Effect::Queued(_) => self.result.num_queued += 1,
+                // A rejected request never completes and is reported as failed. Migration and
+                // metrics are not simulated.
                 _ => {}
             }
         }
         if !self.is_queue_timer_armed && self.shards[shard].as_ref().is_some_and(|core| core.num_queued() > 0) {
             self.is_queue_timer_armed = true;
-            self.after(QUEUE_TICK_INTERVAL, Event::TickQueues { shard });
+            self.schedule(QUEUE_TICK_INTERVAL, Event::TickQueues { shard });
         }
     }
 }

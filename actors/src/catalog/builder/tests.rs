@@ -6,13 +6,13 @@ use starling_cluster::discovery::NodeState;
 use starling_kv::hash::HashSeed;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
-use starling_protocol::constraints::Wishes;
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
 
 use super::*;
 
-fn capabilities(model: &str, block_tokens: u32) -> Capabilities {
+fn capabilities(model: &str, block_size: u32) -> Capabilities {
     Capabilities {
         card: ModelCard {
             id: ModelId::new(model).expect("name"),
@@ -20,13 +20,13 @@ fn capabilities(model: &str, block_tokens: u32) -> Capabilities {
             checkpoint: String::new(),
             context_length: 1_024,
             vocab_size: 256,
-            block_tokens,
+            block_size,
             bundle_digest: "d".to_owned(),
             eos_ids: vec![0],
             hash_seed: HashSeed(1),
         },
         layout_digest: 1,
-        limits: EngineLimits { sequences_max: 8, waiting_max: 8, batch_tokens_max: 64, kv_blocks: 64 },
+        limits: EngineLimits { max_num_seqs: 8, max_waiting: 8, max_num_batched_tokens: 64, kv_blocks: 64 },
     }
 }
 
@@ -43,15 +43,14 @@ fn router() -> Instance {
 }
 
 fn digest(capabilities: &Capabilities) -> BlobDigest {
-    BlobDigest::of(&rmp_serde::to_vec(capabilities).expect("encodes"))
+    BlobDigest::compute(&rmp_serde::to_vec(capabilities).expect("encodes"))
 }
 
-/// The catalog of somebody who has fetched these cards.
-fn read(nodes: Vec<NodeView>, cards: &[&Capabilities]) -> Catalog {
-    build_catalog(&Snapshot { nodes }, |wanted| match cards.iter().find(|card| digest(card) == wanted) {
-        Some(card) => Card::Known(Arc::new((*card).clone())),
-        None if wanted == BlobDigest([9; 32]) => Card::Unreadable,
-        None => Card::Missing,
+fn catalog_with_cards(nodes: Vec<NodeView>, cards: &[&Capabilities]) -> Catalog {
+    build_catalog(&Snapshot { nodes }, |requested| match cards.iter().find(|card| digest(card) == requested) {
+        Some(card) => CardState::Loaded(Arc::new((*card).clone())),
+        None if requested == BlobDigest([9; 32]) => CardState::Unreadable,
+        None => CardState::Missing,
     })
 }
 
@@ -62,20 +61,20 @@ fn node(name: &str, state: NodeState, instances: Vec<Instance>) -> NodeView {
 }
 
 #[test]
-fn lif_04_a_model_is_listed_only_when_a_worker_of_it_can_be_asked() {
+fn model_is_listed_only_with_a_routable_worker() {
     let caps = capabilities("m", 16);
     for lifecycle in [Lifecycle::Joining, Lifecycle::Warming, Lifecycle::Draining, Lifecycle::Drained, Lifecycle::Gone]
     {
         let nodes = vec![node("a", NodeState::Alive, vec![worker(0, lifecycle, &caps)])];
-        let catalog = read(nodes, &[&caps]);
+        let catalog = catalog_with_cards(nodes, &[&caps]);
         assert!(catalog.models.is_empty(), "{lifecycle:?}");
-        assert!(catalog.announced.contains(&caps.card.id), "known, though not to be asked");
+        assert!(catalog.announced.contains(&caps.card.id), "announced but not routable");
     }
     let unreachable = node("a", NodeState::Unreachable, vec![worker(0, Lifecycle::Serving, &caps)]);
-    assert!(read(vec![unreachable], &[&caps]).models.is_empty());
+    assert!(catalog_with_cards(vec![unreachable], &[&caps]).models.is_empty());
     let serving = node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &caps)]);
-    let catalog = read(vec![serving], &[&caps]);
-    let model = &catalog.models[&VersionedModel::of(&caps.card)];
+    let catalog = catalog_with_cards(vec![serving], &[&caps]);
+    let model = &catalog.models[&VersionedModel::from_card(&caps.card)];
     assert_eq!(model.workers[0].id.to_string(), "a/0");
     assert_eq!(model.workers[0].incarnation, Incarnation(3));
 }
@@ -84,7 +83,7 @@ fn lif_04_a_model_is_listed_only_when_a_worker_of_it_can_be_asked() {
 fn workers_with_different_cards_serve_as_separate_versions() {
     let base = capabilities("m", 16);
     let edits: [fn(&mut ModelCard); 6] = [
-        |card| card.block_tokens = 64,
+        |card| card.block_size = 64,
         |card| card.context_length = 128,
         |card| card.bundle_digest.push('x'),
         |card| card.checkpoint.push('x'),
@@ -98,80 +97,80 @@ fn workers_with_different_cards_serve_as_separate_versions() {
             node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &edited)]),
             node("m", NodeState::Alive, (0..3).map(|index| worker(index, Lifecycle::Serving, &base)).collect()),
         ];
-        let catalog = read(nodes, &[&base, &edited]);
-        let mut versions = catalog.eligible_versions(&base.card.id, &Wishes::default());
+        let catalog = catalog_with_cards(nodes, &[&base, &edited]);
+        let mut versions = catalog.eligible_versions(&base.card.id, &RoutingConstraints::default());
         versions.sort_by_key(|served| served.capacity);
         let found: Vec<_> = versions.iter().map(|served| (&served.card, served.capacity)).collect();
         assert_eq!(found, [(&edited.card, 8), (&base.card, 24)]);
 
         let worker = Some(WorkerId { node: NodeId::new("a").expect("name"), index: 0 });
-        let pinned = catalog.eligible_versions(&base.card.id, &Wishes { worker, ..Wishes::default() });
+        let pinned = catalog.eligible_versions(&base.card.id, &RoutingConstraints { worker, ..RoutingConstraints::default() });
         assert_eq!(pinned, versions[..1]);
     }
 }
 
 #[test]
-fn suspects_are_marked_and_suspect_routers_stand_apart() {
+fn suspect_workers_are_flagged_and_suspect_routers_listed_separately() {
     let caps = capabilities("m", 16);
     let nodes = vec![
         node("a", NodeState::Suspect, vec![router(), worker(0, Lifecycle::Serving, &caps)]),
         node("b", NodeState::Alive, vec![router(), worker(0, Lifecycle::Serving, &caps)]),
         node("c", NodeState::Unreachable, vec![router()]),
     ];
-    let catalog = read(nodes, &[&caps]);
+    let catalog = catalog_with_cards(nodes, &[&caps]);
     let names = |nodes: &[NodeId]| nodes.iter().map(|node| node.as_str().to_owned()).collect::<Vec<_>>();
     assert_eq!(names(&catalog.routers), ["b"]);
-    assert_eq!(names(&catalog.routers_suspect), ["a"]);
+    assert_eq!(names(&catalog.suspect_routers), ["a"]);
     let suspects: Vec<_> =
-        catalog.models[&VersionedModel::of(&caps.card)].workers.iter().map(|worker| worker.suspect).collect();
+        catalog.models[&VersionedModel::from_card(&caps.card)].workers.iter().map(|worker| worker.suspect).collect();
     assert_eq!(suspects, [true, false]);
 }
 
 #[test]
-fn a_card_that_cannot_be_read_is_refused_by_name() {
+fn worker_with_unreadable_card_is_rejected() {
     let mut instance = worker(0, Lifecycle::Serving, &capabilities("m", 16));
     instance.card = Some(BlobDigest([9; 32]));
-    let catalog = read(vec![node("a", NodeState::Alive, vec![instance])], &[]);
+    let catalog = catalog_with_cards(vec![node("a", NodeState::Alive, vec![instance])], &[]);
     assert!(catalog.models.is_empty());
-    assert_eq!(catalog.refused.len(), 1);
+    assert_eq!(catalog.rejected.len(), 1);
 }
 
 #[test]
-fn a_worker_whose_card_is_on_its_way_waits_for_it_and_is_not_refused() {
+fn worker_with_unfetched_card_is_pending() {
     let caps = capabilities("m", 16);
     let serving = || node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &caps)]);
-    let catalog = read(vec![serving()], &[]);
-    assert!(catalog.models.is_empty() && catalog.refused.is_empty());
-    assert_eq!(catalog.missing.into_iter().collect::<Vec<_>>(), [digest(&caps).0]);
-    let mut vital = NodeRecord::clone(&serving().record);
-    (vital.partial, vital.instances[0].card) = (true, None);
-    let view = NodeView { record: Arc::new(vital), state: NodeState::Alive };
-    let catalog = read(vec![view], &[&caps]);
-    assert!(catalog.models.is_empty() && catalog.refused.is_empty() && catalog.missing.is_empty());
+    let catalog = catalog_with_cards(vec![serving()], &[]);
+    assert!(catalog.models.is_empty() && catalog.rejected.is_empty());
+    assert_eq!(catalog.missing_cards.into_iter().collect::<Vec<_>>(), [digest(&caps).0]);
+    let mut partial = NodeRecord::clone(&serving().record);
+    (partial.partial, partial.instances[0].card) = (true, None);
+    let view = NodeView { record: Arc::new(partial), state: NodeState::Alive };
+    let catalog = catalog_with_cards(vec![view], &[&caps]);
+    assert!(catalog.models.is_empty() && catalog.rejected.is_empty() && catalog.missing_cards.is_empty());
     assert!(catalog.announced.contains(&caps.card.id), "the model is known already");
 }
 
-/// Seven workers served, their card came late, and every request was refused at once for as long.
+/// Regression test: requests were rejected immediately while model cards were still being fetched.
 #[test]
-fn lif_04_a_request_waits_for_workers_that_serve_and_are_out_of_reach_for_a_moment() {
+fn temporarily_unreachable_model_is_pending() {
     let caps = capabilities("m", 16);
     let model = &caps.card.id;
     let serving = |state| node("a", state, vec![worker(0, Lifecycle::Serving, &caps)]);
-    assert!(read(vec![serving(NodeState::Alive)], &[]).may_come(model), "its card is on its way");
-    assert!(read(vec![serving(NodeState::Unreachable)], &[&caps]).may_come(model), "a link is being made");
-    let mut vital = NodeRecord::clone(&serving(NodeState::Alive).record);
-    (vital.partial, vital.instances[0].card) = (true, None);
-    let vital = NodeView { record: Arc::new(vital), state: NodeState::Alive };
-    assert!(read(vec![vital], &[&caps]).may_come(model), "the rest of its record is on its way");
-    let unread = NodeRecord { version: 0, ..NodeRecord::clone(&node("b", NodeState::Alive, Vec::new()).record) };
-    let unread = NodeView { record: Arc::new(unread), state: NodeState::Alive };
-    assert!(read(vec![unread.clone()], &[]).may_come(model), "nothing is known yet");
+    assert!(catalog_with_cards(vec![serving(NodeState::Alive)], &[]).is_pending(model), "the card is being fetched");
+    assert!(catalog_with_cards(vec![serving(NodeState::Unreachable)], &[&caps]).is_pending(model), "the link is reconnecting");
+    let mut partial = NodeRecord::clone(&serving(NodeState::Alive).record);
+    (partial.partial, partial.instances[0].card) = (true, None);
+    let partial = NodeView { record: Arc::new(partial), state: NodeState::Alive };
+    assert!(catalog_with_cards(vec![partial], &[&caps]).is_pending(model), "the node record is partial");
+    let unsynced = NodeRecord { version: 0, ..NodeRecord::clone(&node("b", NodeState::Alive, Vec::new()).record) };
+    let unsynced = NodeView { record: Arc::new(unsynced), state: NodeState::Alive };
+    assert!(catalog_with_cards(vec![unsynced.clone()], &[]).is_pending(model), "no node record has arrived");
 
-    assert!(!read(vec![serving(NodeState::Alive)], &[&caps]).may_come(model), "it can be asked now");
+    assert!(!catalog_with_cards(vec![serving(NodeState::Alive)], &[&caps]).is_pending(model), "the model is already routable");
     let other = ModelId::new("other").expect("name");
-    assert!(!read(vec![serving(NodeState::Alive), unread], &[&caps]).may_come(&other), "nobody names it");
+    assert!(!catalog_with_cards(vec![serving(NodeState::Alive), unsynced], &[&caps]).is_pending(&other), "no worker announces the model");
     for lifecycle in [Lifecycle::Warming, Lifecycle::Draining, Lifecycle::Drained] {
-        let catalog = read(vec![node("a", NodeState::Unreachable, vec![worker(0, lifecycle, &caps)])], &[&caps]);
-        assert!(!catalog.may_come(model), "{lifecycle:?} may take minutes");
+        let catalog = catalog_with_cards(vec![node("a", NodeState::Unreachable, vec![worker(0, lifecycle, &caps)])], &[&caps]);
+        assert!(!catalog.is_pending(model), "{lifecycle:?} may take minutes");
     }
 }

@@ -1,10 +1,9 @@
-//! One model's planner: looks once an interval and says what follows.
+//! Per-model autoscaler with stabilization windows, as in the Kubernetes HPA.
 //!
-//! A want must show in some looks in a row before it is met, and too much of it far longer before a worker goes; after every
-//! change, whoever made it, nothing more is done for a while, and what was begun is waited for. A role's change must take away
-//! a fifth of the pressure, by the least and by the most that came of late; it is preferred to another worker while it
-//! suffices. Workers that the planner has not started count like all others. Nothing is decided on what is not
-//! known. Pure. Bounds: [`Rules::down_looks`] looks remembered.
+//! Scale-up uses the minimum demand over a short window and scale-down the maximum over a long one.
+//! Every replica change, including an external one, starts a cooldown. A role switch is preferred
+//! to a scale-up if it meets demand. No action is taken while another is pending or router metrics
+//! are missing.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,464 +11,464 @@ use std::time::Duration;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
-use super::capacity::Fleet;
-use super::capacity::Sides;
+use super::capacity::ReplicaCounts;
+use super::capacity::PhaseReplicas;
 use super::replica_estimate;
-use super::replica_estimate::Need;
-use super::replica_estimate::Shape;
-use super::load_predictor::Predictor;
-use super::config::Mode;
-use super::config::Rules;
+use super::replica_estimate::ReplicaEstimate;
+use super::replica_estimate::RequestProfile;
+use super::load_predictor::LoadPredictor;
+use super::config::PlannerMode;
+use super::config::AutoscalerConfig;
 use super::observation::Observation;
-use super::observation::WorkerSeen;
-use super::decision::Action;
-use super::decision::Decision;
-use super::decision::Figures;
-use super::decision::Outlook;
-use super::decision::rate;
-use starling_protocol::disagg::Role;
+use super::observation::WorkerObservation;
+use super::decision::ScalingAction;
+use super::decision::ScalingDecision;
+use super::decision::LoadMetrics;
+use super::decision::Evaluation;
+use super::decision::request_rate;
+use starling_protocol::disagg::WorkerRole;
 
-/// Above it what is there does not suffice.
-const PRESSED: f64 = 1.05;
-/// What is left when a worker goes must not come above it.
-const EASY: f64 = 0.85;
-/// A change of role leaves at most so much of the pressure.
-const WORTH: f64 = 0.8;
-/// Between two tries of what starts and stops workers after a failure, in cool-downs; doubles each time up to the second one.
-const RETRY: (u32, u32) = (1, 32);
+/// Load ratio above which capacity is added.
+const SCALE_UP_THRESHOLD: f64 = 1.05;
+/// Maximum projected load ratio after a scale-down.
+const SCALE_DOWN_THRESHOLD: f64 = 0.85;
+/// A role switch must reduce the load ratio to at most this fraction of its current value.
+const MAX_SWITCH_LOAD_FACTOR: f64 = 0.8;
+/// Initial and maximum exponential backoff after a failed action, in cooldown periods.
+const RETRY_BACKOFF_COOLDOWNS: (u32, u32) = (1, 32);
 
-/// A change of role that undoes the last one waits for so many cool-downs.
-const UNDO: u32 = 3;
+/// Cooldown periods before a role switch may be reversed.
+const SWITCH_REVERSAL_COOLDOWNS: u32 = 3;
 
-const ROLES: [Role; 3] = [Role::Both, Role::Prefill, Role::Decode];
+const ROLES: [WorkerRole; 3] = [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode];
 
-/// Looks in a row in which a target must have been missed before that alone calls for a worker: what piled up before a change
-/// is gone by then.
-const LASTING: u32 = 8;
+/// Consecutive SLO violations that force a scale-up. Long enough for an earlier backlog to clear.
+const SUSTAINED_VIOLATION_INTERVALS: u32 = 8;
 
-/// What one look came to.
 #[derive(Debug, Clone, Copy)]
-struct Past {
-    /// All that is needed.
-    sides: Sides,
-    /// Without what has piled up.
-    flow: Sides,
+struct DemandSample {
+    demand: PhaseReplicas,
+    /// Demand excluding the backlog.
+    steady_demand: PhaseReplicas,
 }
 
-/// What was begun and is not seen yet.
+/// A started action whose effect has not been observed yet.
 #[derive(Debug, Clone, PartialEq)]
-struct Pending {
-    action: Action,
-    since: Duration,
-    /// Whoever starts and stops workers has done its part.
-    told: bool,
+struct PendingAction {
+    action: ScalingAction,
+    started_at: Duration,
+    /// The hook or worker RPC succeeded.
+    acknowledged: bool,
 }
 
-/// See the module.
+/// Scaling state machine for one model.
 #[derive(Debug)]
-pub struct Plan {
-    rules: Rules,
-    predictor: Predictor,
-    shape: Shape,
-    /// What was needed, newest last.
-    past: VecDeque<Past>,
-    /// Looks in a row that missed a target, with the same workers.
-    missed: u32,
-    /// So many workers missed a target for long, at so many requests a second: whatever was reckoned, they are too few.
-    too_few: Option<(u32, f64)>,
-    /// Workers at the last look.
-    fleet: Option<Fleet>,
-    cool_until: Duration,
-    pending: Option<Pending>,
-    /// The last change of role, and when it was begun.
-    switched: Option<(Role, Role, Duration)>,
-    /// Workers that were drained to go, until they have gone, with the life that was.
+pub struct Autoscaler {
+    config: AutoscalerConfig,
+    predictor: LoadPredictor,
+    profile: RequestProfile,
+    /// Samples for the stabilization windows, newest last.
+    history: VecDeque<DemandSample>,
+    /// Consecutive intervals with an SLO violation since the last replica change.
+    violation_streak: u32,
+    /// Replica count and request rate at the last sustained SLO violation. Blocks scaling down to
+    /// that count at a similar rate.
+    underprovisioned_at: Option<(u32, f64)>,
+    last_replicas: Option<ReplicaCounts>,
+    cooldown_until: Duration,
+    pending: Option<PendingAction>,
+    /// Old role, new role and start time.
+    last_switch: Option<(WorkerRole, WorkerRole, Duration)>,
+    /// Drained workers awaiting removal.
     drained: Vec<(WorkerId, Incarnation)>,
-    /// The life of the worker that is being drained.
-    draining: Incarnation,
+    draining_incarnation: Incarnation,
     failures: u32,
     retry_at: Duration,
 }
 
-impl Plan {
-    /// One that has just taken over at `now`: what its predecessor did last is not known, so it waits as after a change.
+impl Autoscaler {
+    /// Creates an autoscaler in cooldown, because the previous leader may have just made a change.
     #[must_use]
-    pub fn new(rules: Rules, now: Duration) -> Self {
+    pub fn new(config: AutoscalerConfig, now: Duration) -> Self {
         Self {
-            rules,
-            predictor: Predictor::new(rules.predictor),
-            shape: Shape::default(),
-            past: VecDeque::new(),
-            missed: 0,
-            too_few: None,
-            fleet: None,
-            cool_until: now + rules.cool(),
+            config,
+            predictor: LoadPredictor::new(config.predictor),
+            profile: RequestProfile::default(),
+            history: VecDeque::new(),
+            violation_streak: 0,
+            underprovisioned_at: None,
+            last_replicas: None,
+            cooldown_until: now + config.cooldown(),
             pending: None,
-            switched: None,
+            last_switch: None,
             drained: Vec::new(),
-            draining: Incarnation(0),
+            draining_incarnation: Incarnation(0),
             failures: 0,
             retry_at: Duration::ZERO,
         }
     }
 
-    /// Looks at an interval; what follows from it and from those before.
-    pub fn look(&mut self, observation: &Observation, now: Duration) -> Outlook {
-        let fleet = Fleet::of(&observation.workers);
-        self.notice(fleet, &observation.workers, now);
-        let known = observation.missing.is_empty();
-        if known {
-            self.predictor.see(rate(observation));
-            self.shape.learn(observation);
+    /// Records one interval's metrics and decides on an action.
+    pub fn evaluate(&mut self, observation: &Observation, now: Duration) -> Evaluation {
+        let replicas = ReplicaCounts::from_healthy(&observation.workers);
+        self.observe_replicas(replicas, &observation.workers, now);
+        let has_metrics = observation.missing.is_empty();
+        if has_metrics {
+            self.predictor.observe(request_rate(observation));
+            self.profile.update(observation);
         }
-        let forecast = self.predictor.next().max(rate(observation));
-        let lasting = self.missed >= LASTING;
-        let need = replica_estimate::need(observation, &self.shape, forecast, fleet, &self.rules, lasting);
-        if known {
-            self.missed = if need.ttft_missed || need.itl_missed { self.missed.saturating_add(1) } else { 0 };
-            if lasting && self.missed > 0 {
-                self.too_few = Some((fleet.total(), forecast));
+        let forecast = self.predictor.predict().max(request_rate(observation));
+        let sustained_violation = self.violation_streak >= SUSTAINED_VIOLATION_INTERVALS;
+        let estimate = replica_estimate::estimate_replicas(observation, &self.profile, forecast, replicas, &self.config, sustained_violation);
+        if has_metrics {
+            self.violation_streak = if estimate.ttft_missed || estimate.itl_missed { self.violation_streak.saturating_add(1) } else { 0 };
+            if sustained_violation && self.violation_streak > 0 {
+                self.underprovisioned_at = Some((replicas.total(), forecast));
             }
-            self.past.push_back(Past { sides: need.sides, flow: need.flow });
-            while self.past.len() > self.rules.down_looks.max(self.rules.up_looks).max(1) {
-                self.past.pop_front();
+            self.history.push_back(DemandSample { demand: estimate.demand, steady_demand: estimate.steady_demand });
+            while self.history.len() > self.config.scale_down_intervals.max(self.config.scale_up_intervals).max(1) {
+                self.history.pop_front();
             }
         }
-        let decision = self.decide(observation, fleet, &need, now);
-        self.begin(&decision.action, &observation.workers, now);
-        Outlook {
-            now: fleet,
-            wanted: self.wanted(&decision.action, fleet),
-            need: need.sides,
-            pressure: finite(fleet.pressure(need.sides)),
-            figures: Figures::of(observation, &self.shape, forecast, &need),
-            cools: self.cool_until.saturating_sub(now),
+        let decision = self.decide(observation, replicas, &estimate, now);
+        self.begin_action(&decision.action, &observation.workers, now);
+        Evaluation {
+            current: replicas,
+            desired: self.desired_replicas(&decision.action, replicas),
+            demand: estimate.demand,
+            load_ratio: clamp_finite(replicas.load_ratio(estimate.demand)),
+            metrics: LoadMetrics::from_observation(observation, &self.profile, forecast, &estimate),
+            cooldown_remaining: self.cooldown_until.saturating_sub(now),
             decision,
         }
     }
 
-    /// Whether a decision is carried out rather than shown.
+    /// Returns whether `action` is to be applied rather than only recommended.
     #[must_use]
-    pub fn carries_out(&self, action: &Action) -> bool {
-        let able = match action {
-            Action::Hold => false,
-            Action::Switch { .. } => true,
-            Action::Scale { .. } | Action::Drain { .. } => self.rules.scales,
+    pub fn should_apply(&self, action: &ScalingAction) -> bool {
+        let is_supported = match action {
+            ScalingAction::Hold => false,
+            ScalingAction::Switch { .. } => true,
+            ScalingAction::Scale { .. } | ScalingAction::Drain { .. } => self.config.can_scale,
         };
-        able && self.rules.mode == Mode::Act
+        is_supported && self.config.mode == PlannerMode::Act
     }
 
-    /// What was begun could not be done; it is tried again later, with longer and longer pauses.
-    pub fn failed(&mut self, now: Duration) {
+    /// Clears the pending action and backs off exponentially.
+    pub fn on_action_failed(&mut self, now: Duration) {
         self.pending = None;
-        let pause = self.rules.cool() * RETRY.0.saturating_mul(1 << self.failures.min(16)).min(RETRY.1);
+        let backoff = self.config.cooldown() * RETRY_BACKOFF_COOLDOWNS.0.saturating_mul(1 << self.failures.min(16)).min(RETRY_BACKOFF_COOLDOWNS.1);
         self.failures = self.failures.saturating_add(1);
-        self.retry_at = now + pause;
-        self.cool_until = self.cool_until.max(self.retry_at);
+        self.retry_at = now + backoff;
+        self.cooldown_until = self.cooldown_until.max(self.retry_at);
     }
 
-    /// What was begun is done, as far as whoever did it can know.
-    pub fn done(&mut self, now: Duration) {
+    /// Records that the hook or worker acknowledged the pending action.
+    pub fn on_action_succeeded(&mut self, now: Duration) {
         self.failures = 0;
         let Some(pending) = &mut self.pending else { return };
-        pending.told = true;
-        if let Action::Scale { remove, .. } = &pending.action {
-            // They go now; whether they have gone nobody needs to wait for.
+        pending.acknowledged = true;
+        if let ScalingAction::Scale { remove, .. } = &pending.action {
+            // Drained workers serve no traffic, so there is no need to wait for them to exit.
             let removed = remove.clone();
             self.drained.retain(|(worker, _)| !removed.contains(worker));
             if !removed.is_empty() {
-                self.settle(now);
+                self.finish_action(now);
             }
         }
     }
 
-    /// The worker that was to be drained has no request any more.
-    pub fn emptied(&mut self, worker: &WorkerId) {
-        let drains =
-            |pending: &Pending| matches!(&pending.action, Action::Drain { worker: known, .. } if known == worker);
-        if self.pending.as_ref().is_some_and(drains) {
+    /// Marks the draining worker as idle and ready for removal.
+    pub fn on_worker_drained(&mut self, worker: &WorkerId) {
+        let is_drain =
+            |pending: &PendingAction| matches!(&pending.action, ScalingAction::Drain { worker: target, .. } if target == worker);
+        if self.pending.as_ref().is_some_and(is_drain) {
             self.pending = None;
-            self.drained.push((worker.clone(), self.draining));
+            self.drained.push((worker.clone(), self.draining_incarnation));
         }
     }
 
-    /// The worker that is being drained, if one is.
+    /// Returns the worker being drained, if any.
     #[must_use]
-    pub fn draining(&self) -> Option<&WorkerId> {
+    pub fn draining_worker(&self) -> Option<&WorkerId> {
         match &self.pending.as_ref()?.action {
-            Action::Drain { worker, .. } => Some(worker),
+            ScalingAction::Drain { worker, .. } => Some(worker),
             _ => None,
         }
     }
 
-    /// Sees what changed since the last look, by this planner or by others.
-    fn notice(&mut self, fleet: Fleet, workers: &[WorkerSeen], now: Duration) {
-        // One that was started again takes requests again: that is a change as well.
+    /// Starts a cooldown on any replica change, and clears a converged or timed-out action.
+    fn observe_replicas(&mut self, replicas: ReplicaCounts, workers: &[WorkerObservation], now: Duration) {
+        // A drained worker that restarts serves requests again, which counts as a change.
         let drained = self.drained.len();
-        self.drained.retain(|(gone, life)| workers.iter().all(|known| known.id != *gone || known.incarnation == *life));
-        let before = self.fleet.replace(fleet);
-        if before.is_some_and(|before| before != fleet) || self.drained.len() != drained {
-            self.cool_until = self.cool_until.max(now + self.rules.cool());
-            self.missed = 0;
+        self.drained.retain(|(id, incarnation)| workers.iter().all(|observed| observed.id != *id || observed.incarnation == *incarnation));
+        let before = self.last_replicas.replace(replicas);
+        if before.is_some_and(|before| before != replicas) || self.drained.len() != drained {
+            self.cooldown_until = self.cooldown_until.max(now + self.config.cooldown());
+            self.violation_streak = 0;
         }
         let Some(pending) = &self.pending else { return };
-        let arrived = match &pending.action {
-            Action::Hold => true,
-            Action::Switch { worker, to, .. } => {
-                workers.iter().find(|known| known.id == *worker).is_none_or(|known| known.role == *to)
+        let converged = match &pending.action {
+            ScalingAction::Hold => true,
+            ScalingAction::Switch { worker, to, .. } => {
+                workers.iter().find(|observed| observed.id == *worker).is_none_or(|observed| observed.role == *to)
             }
-            Action::Scale { wanted, .. } => {
-                // Of another role than was wanted is there as well: roles can be changed.
-                pending.told && Fleet::of_all(workers).total() >= wanted.total()
+            ScalingAction::Scale { desired, .. } => {
+                // Only totals are compared, because roles can be switched later.
+                pending.acknowledged && ReplicaCounts::from_workers(workers).total() >= desired.total()
             }
-            Action::Drain { .. } => false,
+            ScalingAction::Drain { .. } => false,
         };
-        // A drain lasts as long as what runs there: it is not given up.
-        let drains = matches!(pending.action, Action::Drain { .. });
-        let expired = !drains && now.saturating_sub(pending.since) >= self.rules.expiry();
-        if arrived || expired {
-            self.settle(now);
+        // Drains never time out; they last as long as the running requests.
+        let is_drain = matches!(pending.action, ScalingAction::Drain { .. });
+        let expired = !is_drain && now.saturating_sub(pending.started_at) >= self.config.action_timeout();
+        if converged || expired {
+            self.finish_action(now);
         }
     }
 
-    fn settle(&mut self, now: Duration) {
+    fn finish_action(&mut self, now: Duration) {
         self.pending = None;
-        self.cool_until = self.cool_until.max(now + self.rules.cool());
+        self.cooldown_until = self.cooldown_until.max(now + self.config.cooldown());
     }
 
-    fn begin(&mut self, action: &Action, workers: &[WorkerSeen], now: Duration) {
-        if self.carries_out(action) {
-            if let Action::Drain { worker, .. } = action {
-                let known = workers.iter().find(|known| known.id == *worker);
-                self.draining = known.map_or(Incarnation(0), |known| known.incarnation);
+    fn begin_action(&mut self, action: &ScalingAction, workers: &[WorkerObservation], now: Duration) {
+        if self.should_apply(action) {
+            if let ScalingAction::Drain { worker, .. } = action {
+                let observed = workers.iter().find(|observed| observed.id == *worker);
+                self.draining_incarnation = observed.map_or(Incarnation(0), |observed| observed.incarnation);
             }
-            if let Action::Switch { from, to, .. } = action {
-                self.switched = Some((*from, *to, now));
+            if let ScalingAction::Switch { from, to, .. } = action {
+                self.last_switch = Some((*from, *to, now));
             }
-            self.pending = Some(Pending { action: action.clone(), since: now, told: false });
+            self.pending = Some(PendingAction { action: action.clone(), started_at: now, acknowledged: false });
         }
     }
 
-    fn wanted(&self, action: &Action, now: Fleet) -> Fleet {
-        let of = |action: &Action| match action {
-            Action::Hold => None,
-            Action::Switch { from, to, .. } => now.without(*from).map(|fleet| fleet.with(*to)),
-            Action::Scale { wanted, .. } => Some(*wanted),
-            Action::Drain { role, .. } => now.without(*role),
+    fn desired_replicas(&self, action: &ScalingAction, current: ReplicaCounts) -> ReplicaCounts {
+        let target_of = |action: &ScalingAction| match action {
+            ScalingAction::Hold => None,
+            ScalingAction::Switch { from, to, .. } => current.with_removed(*from).map(|replicas| replicas.with_added(*to)),
+            ScalingAction::Scale { desired, .. } => Some(*desired),
+            ScalingAction::Drain { role, .. } => current.with_removed(*role),
         };
-        // What was begun is still wanted while nothing new is.
-        of(action).or_else(|| of(&self.pending.as_ref()?.action)).unwrap_or(now)
+        // On hold, keep reporting the pending action's target.
+        target_of(action).or_else(|| target_of(&self.pending.as_ref()?.action)).unwrap_or(current)
     }
 
-    fn decide(&self, observation: &Observation, fleet: Fleet, need: &Need, now: Duration) -> Decision {
+    fn decide(&self, observation: &Observation, replicas: ReplicaCounts, estimate: &ReplicaEstimate, now: Duration) -> ScalingDecision {
         if let Some(missing) = observation.missing.first() {
-            return Decision::hold(missing.clone());
+            return ScalingDecision::hold(missing.clone());
         }
         if let Some(pending) = &self.pending {
-            let secs = now.saturating_sub(pending.since).as_secs();
-            return Decision::hold(format!("{} was begun {secs} s ago and is not seen yet", pending.action));
+            let secs = now.saturating_sub(pending.started_at).as_secs();
+            return ScalingDecision::hold(format!("{} in progress for {secs} s", pending.action));
         }
         if !self.drained.is_empty() && now >= self.retry_at {
-            let reason = "what ran there goes on elsewhere, so it can be stopped".to_owned();
-            let wanted = Fleet::of_all(&observation.workers);
+            let reason = "drain complete; replica is ready for termination".to_owned();
+            let desired = ReplicaCounts::from_workers(&observation.workers);
             let remove = self.drained.iter().map(|(worker, _)| worker.clone()).collect();
-            return Decision { action: Action::Scale { wanted, remove }, reason };
+            return ScalingDecision { action: ScalingAction::Scale { desired, remove }, reason };
         }
-        if now < self.cool_until {
-            let secs = (self.cool_until - now).as_secs_f64().ceil();
-            return Decision::hold(format!("waits {secs} s after a change before the next one"));
+        if now < self.cooldown_until {
+            let secs = (self.cooldown_until - now).as_secs_f64().ceil();
+            return ScalingDecision::hold(format!("cooldown active: {secs} s remaining"));
         }
-        if self.past.len() < self.rules.up_looks {
-            return Decision::hold("has not looked often enough yet");
+        if self.history.len() < self.config.scale_up_intervals {
+            return ScalingDecision::hold("waiting for metrics to fill the scale-up stabilization window");
         }
-        let floor = self.lacks(fleet);
-        let least = self.recent(self.rules.up_looks, |past| past.sides, Sides::least);
-        if floor.is_some() || fleet.pressure(least) > PRESSED {
-            return self.more(observation, now, fleet, floor, need, least);
+        let missing_role = self.role_under_minimum(replicas);
+        let min_demand = self.stabilized_demand(self.config.scale_up_intervals, |sample| sample.demand, PhaseReplicas::min);
+        if missing_role.is_some() || replicas.load_ratio(min_demand) > SCALE_UP_THRESHOLD {
+            return self.scale_up(observation, now, replicas, missing_role, estimate, min_demand);
         }
-        self.less(observation, fleet)
+        self.scale_down(observation, replicas)
     }
 
-    /// Of the last looks.
-    fn recent(&self, looks: usize, what: fn(&Past) -> Sides, of: fn(Sides, Sides) -> Sides) -> Sides {
-        self.past.iter().rev().take(looks.max(1)).map(what).reduce(of).unwrap_or_default()
+    /// Reduces the most recent `intervals` samples with `combine`.
+    fn stabilized_demand(&self, intervals: usize, select: fn(&DemandSample) -> PhaseReplicas, combine: fn(PhaseReplicas, PhaseReplicas) -> PhaseReplicas) -> PhaseReplicas {
+        self.history.iter().rev().take(intervals.max(1)).map(select).reduce(combine).unwrap_or_default()
     }
 
-    /// A role of which there are fewer workers than there must be.
-    fn lacks(&self, fleet: Fleet) -> Option<Role> {
-        let (min, split) = (self.rules.min.max(1), fleet.has_specialists());
-        match (fleet.decode + fleet.both < min, fleet.prefill + fleet.both < min) {
-            // Those of one role alone do both: nothing is lacking but workers.
-            (true, _) if fleet.prefill == fleet.total() && fleet.total() >= min => None,
-            (_, true) if fleet.decode == fleet.total() && fleet.total() >= min => None,
-            (true, _) => Some(if split { Role::Decode } else { Role::Both }),
-            (_, true) => Some(if split { Role::Prefill } else { Role::Both }),
+    /// Returns the role to add if prefill or decode is under the minimum replica count.
+    fn role_under_minimum(&self, replicas: ReplicaCounts) -> Option<WorkerRole> {
+        let (min, is_disaggregated) = (self.config.min_replicas.max(1), replicas.is_disaggregated());
+        match (replicas.decode + replicas.both < min, replicas.prefill + replicas.both < min) {
+            // If all workers have one role, they run both phases.
+            (true, _) if replicas.prefill == replicas.total() && replicas.total() >= min => None,
+            (_, true) if replicas.decode == replicas.total() && replicas.total() >= min => None,
+            (true, _) => Some(if is_disaggregated { WorkerRole::Decode } else { WorkerRole::Both }),
+            (_, true) => Some(if is_disaggregated { WorkerRole::Prefill } else { WorkerRole::Both }),
             _ => None,
         }
     }
 
-    /// What is there does not suffice.
-    fn more(
+    /// Adds capacity by switching a role or adding replicas.
+    fn scale_up(
         &self,
         observation: &Observation, now: Duration,
-        fleet: Fleet, floor: Option<Role>,
-        need: &Need,
-        least: Sides,
-    ) -> Decision {
-        let why = || because(fleet, least, need, floor, &self.rules);
-        let switch = self.switch(observation, now, fleet);
-        let there = Fleet::of_all(&observation.workers);
-        let room = self.rules.max.saturating_sub(there.total());
-        let enough = |after: Fleet| after.pressure(least) <= 1.0 && floor.is_none_or(|_| self.lacks(after).is_none());
-        let can_grow = room > 0 && (self.rules.scales || self.rules.mode == Mode::Advise);
+        replicas: ReplicaCounts, missing_role: Option<WorkerRole>,
+        estimate: &ReplicaEstimate,
+        min_demand: PhaseReplicas,
+    ) -> ScalingDecision {
+        let explain = || scale_up_reason(replicas, min_demand, estimate, missing_role, &self.config);
+        let switch = self.best_role_switch(observation, now, replicas);
+        let current = ReplicaCounts::from_workers(&observation.workers);
+        let headroom = self.config.max_replicas.saturating_sub(current.total());
+        let is_sufficient = |after: ReplicaCounts| after.load_ratio(min_demand) <= 1.0 && missing_role.is_none_or(|_| self.role_under_minimum(after).is_none());
+        let can_grow = headroom > 0 && (self.config.can_scale || self.config.mode == PlannerMode::Advise);
         match switch {
-            Some((after, action)) if enough(after) || !can_grow => {
-                let reason = format!("{}; of the others it is the least busy", why());
-                Decision { action, reason }
+            Some((after, action)) if is_sufficient(after) || !can_grow => {
+                let reason = format!("{}; switching the least-loaded worker", explain());
+                ScalingDecision { action, reason }
             }
-            _ if room == 0 => {
-                Decision::hold(format!("{}; {} workers are as many as there may be", why(), self.rules.max))
+            _ if headroom == 0 => {
+                ScalingDecision::hold(format!("{}; scaling limited by max replicas ({})", explain(), self.config.max_replicas))
             }
             _ => {
-                // Those that are silent run as well, for whoever counts processes.
-                let silent = observation.workers.iter().filter(|worker| !worker.sound);
-                let grown = self.grown(fleet, floor, least, room);
-                let wanted = silent.fold(grown, |wanted, worker| wanted.with(worker.role));
-                Decision { action: Action::Scale { wanted, remove: Vec::new() }, reason: why() }
+                // The hook counts processes, so the desired count includes unhealthy workers.
+                let unhealthy = observation.workers.iter().filter(|worker| !worker.healthy);
+                let grown = self.scale_up_target(replicas, missing_role, min_demand, headroom);
+                let desired = unhealthy.fold(grown, |desired, worker| desired.with_added(worker.role));
+                ScalingDecision { action: ScalingAction::Scale { desired, remove: Vec::new() }, reason: explain() }
             }
         }
     }
 
-    /// So many more that they suffice, or as many as one step may add.
-    fn grown(&self, mut fleet: Fleet, floor: Option<Role>, least: Sides, room: u32) -> Fleet {
-        let step = fleet.total().clamp(1, self.rules.step_max.max(1)).min(room);
-        if let Some(role) = floor {
-            return fleet.with(role);
+    /// Adds replicas until demand is met or the step limit is reached.
+    fn scale_up_target(&self, mut replicas: ReplicaCounts, missing_role: Option<WorkerRole>, min_demand: PhaseReplicas, headroom: u32) -> ReplicaCounts {
+        let step = replicas.total().clamp(1, self.config.max_scale_up_step.max(1)).min(headroom);
+        if let Some(role) = missing_role {
+            return replicas.with_added(role);
         }
         for _ in 0..step {
-            if fleet.pressure(least) <= 1.0 {
+            if replicas.load_ratio(min_demand) <= 1.0 {
                 break;
             }
-            let shares = fleet.shares(least);
-            let role = if !fleet.has_specialists() {
-                Role::Both
-            } else if least.prefill * shares.decode > least.decode * shares.prefill {
-                Role::Prefill
+            let allocation = replicas.allocate(min_demand);
+            let role = if !replicas.is_disaggregated() {
+                WorkerRole::Both
+            } else if min_demand.prefill * allocation.decode > min_demand.decode * allocation.prefill {
+                WorkerRole::Prefill
             } else {
-                Role::Decode
+                WorkerRole::Decode
             };
-            fleet = fleet.with(role);
+            replicas = replicas.with_added(role);
         }
-        fleet
+        replicas
     }
 
-    /// The change of role that takes most of the pressure away, if one takes enough. By what comes: what has piled up is on the
-    /// side that starved, and would call for the other way round as soon as that one does not.
-    fn switch(&self, observation: &Observation, at: Duration, fleet: Fleet) -> Option<(Fleet, Action)> {
-        // One whose load is not known might be the one that is needed.
-        if !fleet.has_specialists() || observation.workers.iter().any(|worker| !worker.sound) {
+    /// Returns the eligible role switch with the lowest resulting load ratio. The backlog is
+    /// ignored because it shifts between phases after a switch and would cause flapping.
+    fn best_role_switch(&self, observation: &Observation, now: Duration, replicas: ReplicaCounts) -> Option<(ReplicaCounts, ScalingAction)> {
+        // An unhealthy worker's load is unknown, so rebalancing is unsafe.
+        if !replicas.is_disaggregated() || observation.workers.iter().any(|worker| !worker.healthy) {
             return None;
         }
-        let least = self.recent(self.rules.up_looks, |past| past.flow, Sides::least);
-        let most = self.recent(self.rules.up_looks, |past| past.flow, Sides::most);
-        let undoes = |from: Role, to: Role| {
-            let last = self.switched.filter(|(before, then, _)| (*then, *before) == (from, to));
-            last.is_some_and(|(.., begun)| at.saturating_sub(begun) < self.rules.cool() * UNDO)
+        let min_demand = self.stabilized_demand(self.config.scale_up_intervals, |sample| sample.steady_demand, PhaseReplicas::min);
+        let max_demand = self.stabilized_demand(self.config.scale_up_intervals, |sample| sample.steady_demand, PhaseReplicas::max);
+        let reverses_last_switch = |from: WorkerRole, to: WorkerRole| {
+            let last = self.last_switch.filter(|(last_from, last_to, _)| (*last_to, *last_from) == (from, to));
+            last.is_some_and(|(.., switched_at)| now.saturating_sub(switched_at) < self.config.cooldown() * SWITCH_REVERSAL_COOLDOWNS)
         };
-        let worth = |from: Role, to: Role| {
-            let after = fleet.without(from)?.with(to);
-            // With nobody for one side, the workers of the other do both, and pressure does not see what that costs.
-            let good = after.keeps(self.rules.min.max(1))
-                && after.pressure(least) <= fleet.pressure(least) * WORTH
-                && after.pressure(most) <= fleet.pressure(most) * WORTH
-                && !undoes(from, to);
-            good.then_some((after, from, to))
+        let try_switch = |from: WorkerRole, to: WorkerRole| {
+            let after = replicas.with_removed(from)?.with_added(to);
+            // Keep workers for each phase: the load ratio does not model the cost of losing
+            // disaggregation.
+            let is_eligible = after.meets_minimum(self.config.min_replicas.max(1))
+                && after.load_ratio(min_demand) <= replicas.load_ratio(min_demand) * MAX_SWITCH_LOAD_FACTOR
+                && after.load_ratio(max_demand) <= replicas.load_ratio(max_demand) * MAX_SWITCH_LOAD_FACTOR
+                && !reverses_last_switch(from, to);
+            is_eligible.then_some((after, from, to))
         };
-        let own = [(Role::Decode, Role::Prefill), (Role::Prefill, Role::Decode)];
-        // A worker for both is always at least as good and keeps the sides apart less, so it is the second choice.
-        let shared = [(Role::Decode, Role::Both), (Role::Prefill, Role::Both)];
-        let best = |moves: [(Role, Role); 2]| {
-            let good = moves.into_iter().filter_map(|(from, to)| worth(from, to));
-            good.min_by(|a, b| a.0.pressure(least).total_cmp(&b.0.pressure(least)))
+        let to_dedicated = [(WorkerRole::Decode, WorkerRole::Prefill), (WorkerRole::Prefill, WorkerRole::Decode)];
+        // An aggregated worker never scores worse but weakens phase isolation, so it is the
+        // fallback.
+        let to_aggregated = [(WorkerRole::Decode, WorkerRole::Both), (WorkerRole::Prefill, WorkerRole::Both)];
+        let best = |switches: [(WorkerRole, WorkerRole); 2]| {
+            let candidates = switches.into_iter().filter_map(|(from, to)| try_switch(from, to));
+            candidates.min_by(|a, b| a.0.load_ratio(min_demand).total_cmp(&b.0.load_ratio(min_demand)))
         };
-        let (after, from, to) = best(own).or_else(|| best(shared))?;
-        let worker = idlest(&observation.workers, from, false)?.id.clone();
-        Some((after, Action::Switch { worker, from, to }))
+        let (after, from, to) = best(to_dedicated).or_else(|| best(to_aggregated))?;
+        let worker = least_loaded_worker(&observation.workers, from, false)?.id.clone();
+        Some((after, ScalingAction::Switch { worker, from, to }))
     }
 
-    /// Whether a worker is too many.
-    fn less(&self, observation: &Observation, fleet: Fleet) -> Decision {
-        let most = self.recent(self.rules.down_looks, |past| past.sides, Sides::most);
-        let smaller = |role: Role| {
-            let after = fleet.without(role)?;
-            let enough = after.total() >= self.rules.min.max(1)
-                && (after.keeps(self.rules.min.max(1)) || (!fleet.keeps(self.rules.min.max(1)) && after.total() > 0))
-                && after.pressure(most) <= EASY;
-            enough.then_some((after, role))
+    /// Removes one replica if the rest cover peak demand over the stabilization window.
+    fn scale_down(&self, observation: &Observation, replicas: ReplicaCounts) -> ScalingDecision {
+        let max_demand = self.stabilized_demand(self.config.scale_down_intervals, |sample| sample.demand, PhaseReplicas::max);
+        let try_remove = |role: WorkerRole| {
+            let after = replicas.with_removed(role)?;
+            let is_sufficient = after.total() >= self.config.min_replicas.max(1)
+                && (after.meets_minimum(self.config.min_replicas.max(1)) || (!replicas.meets_minimum(self.config.min_replicas.max(1)) && after.total() > 0))
+                && after.load_ratio(max_demand) <= SCALE_DOWN_THRESHOLD;
+            is_sufficient.then_some((after, role))
         };
         let best =
-            ROLES.into_iter().filter_map(smaller).min_by(|a, b| a.0.pressure(most).total_cmp(&b.0.pressure(most)));
+            ROLES.into_iter().filter_map(try_remove).min_by(|a, b| a.0.load_ratio(max_demand).total_cmp(&b.0.load_ratio(max_demand)));
         let Some((after, role)) = best else {
-            return Decision::hold("the workers suffice and none is too many");
+            return ScalingDecision::hold("current replicas match desired replicas");
         };
-        if let Some((few, rate)) = self.too_few
-            && after.total() <= few
-            && self.predictor.next() > rate * EASY
+        if let Some((count, rate)) = self.underprovisioned_at
+            && after.total() <= count
+            && self.predictor.predict() > rate * SCALE_DOWN_THRESHOLD
         {
-            return Decision::hold(format!("{few} workers missed a target at {rate:.1} requests a second"));
+            return ScalingDecision::hold(format!("scale-down blocked: {count} replicas missed a latency target at {rate:.1} requests/s"));
         }
-        if self.past.len() < self.rules.down_looks {
-            return Decision::hold(format!("one {role} worker may be too many; it is not known for long enough"));
+        if self.history.len() < self.config.scale_down_intervals {
+            return ScalingDecision::hold(format!(
+                "scale-down to {after} pending: stabilization window {} s of {} s",
+                self.config.interval.as_secs() * self.history.len() as u64,
+                self.config.interval.as_secs() * self.config.scale_down_intervals as u64,
+            ));
         }
-        if observation.workers.iter().any(|worker| !worker.sound) {
-            return Decision::hold("one worker may be too many, and another one is silent");
+        if observation.workers.iter().any(|worker| !worker.healthy) {
+            return ScalingDecision::hold("scale-down blocked: a replica is unhealthy");
         }
-        let why = format!(
-            "in the last {} looks prompts needed {:.1} and answers {:.1} workers at most, of {fleet}",
-            self.past.len(),
-            most.prefill,
-            most.decode
+        let explanation = format!(
+            "load below target for {} intervals: peak demand {:.1} prefill and {:.1} decode replicas (current: {replicas})",
+            self.history.len(),
+            max_demand.prefill,
+            max_demand.decode
         );
-        if !(self.rules.mode == Mode::Act && self.rules.scales) {
-            return Decision { action: Action::Scale { wanted: after, remove: Vec::new() }, reason: why };
+        if !(self.config.mode == PlannerMode::Act && self.config.can_scale) {
+            return ScalingDecision { action: ScalingAction::Scale { desired: after, remove: Vec::new() }, reason: explanation };
         }
-        match idlest(&observation.workers, role, true) {
-            Some(worker) => Decision { action: Action::Drain { worker: worker.id.clone(), role }, reason: why },
-            None => Decision::hold(format!("{why}; none of them has a process of its own that could be stopped")),
+        match least_loaded_worker(&observation.workers, role, true) {
+            Some(worker) => ScalingDecision { action: ScalingAction::Drain { worker: worker.id.clone(), role }, reason: explanation },
+            None => ScalingDecision::hold(format!("{explanation}; scale-down blocked: no replica runs in a dedicated process")),
         }
     }
 }
 
-/// The least busy worker of a role, of those with a process of their own if it must be.
-fn idlest(workers: &[WorkerSeen], role: Role, removable: bool) -> Option<&WorkerSeen> {
-    let of_role =
-        workers.iter().filter(|worker| worker.role == role && worker.sound && (worker.removable || !removable));
-    of_role.min_by_key(|worker| (worker.running + worker.waiting, worker.queued_tokens, worker.id.clone()))
+fn least_loaded_worker(workers: &[WorkerObservation], role: WorkerRole, require_removable: bool) -> Option<&WorkerObservation> {
+    let candidates =
+        workers.iter().filter(|worker| worker.role == role && worker.healthy && (worker.removable || !require_removable));
+    candidates.min_by_key(|worker| (worker.running + worker.waiting, worker.queued_tokens, worker.id.clone()))
 }
 
-/// Why more is needed, in words.
-fn because(fleet: Fleet, least: Sides, need: &Need, floor: Option<Role>, rules: &Rules) -> String {
-    if floor.is_some() {
-        return format!("fewer than {} workers can do one side's work, of {fleet}", rules.min.max(1));
+fn scale_up_reason(replicas: ReplicaCounts, min_demand: PhaseReplicas, estimate: &ReplicaEstimate, missing_role: Option<WorkerRole>, config: &AutoscalerConfig) -> String {
+    if missing_role.is_some() {
+        return format!("prefill or decode replicas below min replicas ({}); current: {replicas}", config.min_replicas.max(1));
     }
-    let missed = match (need.ttft_missed, need.itl_missed) {
-        (true, true) => "first tokens and tokens come later than the targets: ",
-        (true, false) => "first tokens come later than the target: ",
-        (false, true) => "tokens come slower than the target: ",
+    let violation = match (estimate.ttft_missed, estimate.itl_missed) {
+        (true, true) => "TTFT and ITL above target: ",
+        (true, false) => "TTFT above target: ",
+        (false, true) => "ITL above target: ",
         (false, false) => "",
     };
-    let (prefill, decode) = (least.prefill, least.decode);
-    if fleet.has_specialists() {
-        let shares = fleet.shares(least);
-        let (p, d) = (shares.prefill, shares.decode);
+    let (prefill, decode) = (min_demand.prefill, min_demand.decode);
+    if replicas.is_disaggregated() {
+        let allocation = replicas.allocate(min_demand);
+        let (p, d) = (allocation.prefill, allocation.decode);
         return format!(
-            "{missed}prompts need {prefill:.1} workers and have {p:.1}, answers need {decode:.1} and have {d:.1}"
+            "{violation}prefill needs {prefill:.1} replicas (current: {p:.1}), decode needs {decode:.1} (current: {d:.1})"
         );
     }
-    format!("{missed}prompts need {prefill:.1} and answers {decode:.1} workers, of {fleet}")
+    format!("{violation}prefill needs {prefill:.1} replicas, decode needs {decode:.1} (current: {replicas})")
 }
 
-/// A pressure that can be written down.
-fn finite(pressure: f64) -> f64 {
-    if pressure.is_finite() { pressure } else { 1e9 }
+/// JSON cannot represent an infinite load ratio.
+fn clamp_finite(load_ratio: f64) -> f64 {
+    if load_ratio.is_finite() { load_ratio } else { 1e9 }
 }

@@ -1,116 +1,117 @@
-//! How far the workers that are there suffice for what is needed. Pure.
+//! Compares prefill and decode demand with the current replicas.
 //!
-//! Workers of the role both go where they are needed, in parts; without a worker of one side the others do its work.
+//! Aggregated workers are divided fractionally between the phases. If one phase has no workers, the
+//! other phase's workers count as aggregated.
 
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::observation::WorkerSeen;
-use starling_protocol::disagg::Role;
+use super::observation::WorkerObservation;
+use starling_protocol::disagg::WorkerRole;
 
-/// Workers of a model by role.
+/// A model's replica counts by role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Fleet {
-    /// Those that do both.
+pub struct ReplicaCounts {
+    /// Aggregated workers, which run both phases.
     pub both: u32,
-    /// Those that compute prompts for others.
+    /// Prefill workers.
     pub prefill: u32,
-    /// Those that answer and have prompts computed.
+    /// Decode workers.
     pub decode: u32,
 }
 
-/// Workers that a load takes: the one side and the other. Real numbers, at least 0.
+/// Fractional, non-negative replica counts per phase.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Sides {
-    /// For prompts.
+pub struct PhaseReplicas {
+    /// Replicas for prefill.
     pub prefill: f64,
-    /// For answers.
+    /// Replicas for decode.
     pub decode: f64,
 }
 
-impl Sides {
-    /// The smaller of each.
+impl PhaseReplicas {
+    /// Returns the per-phase minimum.
     #[must_use]
-    pub fn least(self, other: Self) -> Self {
+    pub fn min(self, other: Self) -> Self {
         Self { prefill: self.prefill.min(other.prefill), decode: self.decode.min(other.decode) }
     }
 
-    /// The larger of each.
+    /// Returns the per-phase maximum.
     #[must_use]
-    pub fn most(self, other: Self) -> Self {
+    pub fn max(self, other: Self) -> Self {
         Self { prefill: self.prefill.max(other.prefill), decode: self.decode.max(other.decode) }
     }
 }
 
-impl Fleet {
-    /// Counts the workers that are sound.
+impl ReplicaCounts {
+    /// Counts healthy workers.
     #[must_use]
-    pub fn of(workers: &[WorkerSeen]) -> Self {
-        workers.iter().filter(|worker| worker.sound).fold(Self::default(), |fleet, worker| fleet.with(worker.role))
+    pub fn from_healthy(workers: &[WorkerObservation]) -> Self {
+        workers.iter().filter(|worker| worker.healthy).fold(Self::default(), |replicas, worker| replicas.with_added(worker.role))
     }
 
-    /// Counts all workers, also those that are silent.
+    /// Counts all workers, including unhealthy ones.
     #[must_use]
-    pub fn of_all(workers: &[WorkerSeen]) -> Self {
-        workers.iter().fold(Self::default(), |fleet, worker| fleet.with(worker.role))
+    pub fn from_workers(workers: &[WorkerObservation]) -> Self {
+        workers.iter().fold(Self::default(), |replicas, worker| replicas.with_added(worker.role))
     }
 
-    /// All of them.
+    /// Returns the count across all roles.
     #[must_use]
     pub fn total(self) -> u32 {
         self.both + self.prefill + self.decode
     }
 
-    /// Those of a role.
+    /// Returns the count for `role`.
     #[must_use]
-    pub fn count(self, role: Role) -> u32 {
+    pub fn count(self, role: WorkerRole) -> u32 {
         match role {
-            Role::Both => self.both,
-            Role::Prefill => self.prefill,
-            Role::Decode => self.decode,
+            WorkerRole::Both => self.both,
+            WorkerRole::Prefill => self.prefill,
+            WorkerRole::Decode => self.decode,
         }
     }
 
-    /// Whether a worker has a role of its own.
+    /// Returns whether any worker is dedicated to prefill or decode.
     #[must_use]
-    pub fn has_specialists(self) -> bool {
+    pub fn is_disaggregated(self) -> bool {
         self.prefill + self.decode > 0
     }
 
-    /// With one more.
+    /// Adds one replica of `role`.
     #[must_use]
-    pub fn with(mut self, role: Role) -> Self {
-        *self.place(role) += 1;
+    pub fn with_added(mut self, role: WorkerRole) -> Self {
+        *self.count_mut(role) += 1;
         self
     }
 
-    /// With one fewer; `None` when there is none of that role.
+    /// Removes one replica of `role`, or returns `None` if there is none.
     #[must_use]
-    pub fn without(mut self, role: Role) -> Option<Self> {
-        let place = self.place(role);
-        *place = place.checked_sub(1)?;
+    pub fn with_removed(mut self, role: WorkerRole) -> Option<Self> {
+        let count = self.count_mut(role);
+        *count = count.checked_sub(1)?;
         Some(self)
     }
 
-    fn place(&mut self, role: Role) -> &mut u32 {
+    fn count_mut(&mut self, role: WorkerRole) -> &mut u32 {
         match role {
-            Role::Both => &mut self.both,
-            Role::Prefill => &mut self.prefill,
-            Role::Decode => &mut self.decode,
+            WorkerRole::Both => &mut self.both,
+            WorkerRole::Prefill => &mut self.prefill,
+            WorkerRole::Decode => &mut self.decode,
         }
     }
 
-    /// Whether so many stay able to answer, and so many to compute prompts. Those of one role do both while there is nobody
-    /// for the other side; a fleet is not meant to come to that by itself, so they do not count here.
+    /// Returns whether each phase has at least `min` dedicated or aggregated workers. Fallback to
+    /// the other phase's workers does not count.
     #[must_use]
-    pub fn keeps(self, min: u32) -> bool {
+    pub fn meets_minimum(self, min: u32) -> bool {
         self.decode + self.both >= min && self.prefill + self.both >= min
     }
 
-    /// Workers for prompts, for answers, and for either.
-    fn sides(self) -> (f64, f64, f64) {
+    /// Returns the prefill, decode and aggregated counts.
+    fn effective_counts(self) -> (f64, f64, f64) {
         let (prefill, decode, both) = (f64::from(self.prefill), f64::from(self.decode), f64::from(self.both));
-        // Nobody for one side: the others do it as well.
+        // If one phase has no workers, the remaining workers run both.
         if self.prefill + self.both == 0 {
             (0.0, 0.0, decode)
         } else if self.decode + self.both == 0 {
@@ -120,40 +121,40 @@ impl Fleet {
         }
     }
 
-    /// Workers for prompts and for answers, with those for either shared out so that both sides are pressed alike.
+    /// Returns each phase's capacity, dividing aggregated workers to equalize the load ratios.
     #[must_use]
-    pub fn shares(self, need: Sides) -> Sides {
-        let (prefill, decode, both) = self.sides();
-        let sum = need.prefill + need.decode;
+    pub fn allocate(self, demand: PhaseReplicas) -> PhaseReplicas {
+        let (prefill, decode, both) = self.effective_counts();
+        let sum = demand.prefill + demand.decode;
         let to_decode = if sum > 0.0 {
-            ((need.decode * (prefill + both) - need.prefill * decode) / sum).clamp(0.0, both)
+            ((demand.decode * (prefill + both) - demand.prefill * decode) / sum).clamp(0.0, both)
         } else {
             both / 2.0
         };
-        Sides { prefill: prefill + both - to_decode, decode: decode + to_decode }
+        PhaseReplicas { prefill: prefill + both - to_decode, decode: decode + to_decode }
     }
 
-    /// What is needed for each worker that is there, on the side that is pressed more: above 1 it does not suffice. Infinite
-    /// when something is needed and nobody is there.
+    /// Returns demand divided by capacity for the busier phase. The ratio exceeds 1 under overload
+    /// and is infinite for demand without workers.
     #[must_use]
-    pub fn pressure(self, need: Sides) -> f64 {
-        let shares = self.shares(need);
-        let of = |need: f64, there: f64| if need <= 0.0 { 0.0 } else { need / there };
-        of(need.prefill, shares.prefill).max(of(need.decode, shares.decode))
+    pub fn load_ratio(self, demand: PhaseReplicas) -> f64 {
+        let allocation = self.allocate(demand);
+        let ratio = |demand: f64, available: f64| if demand <= 0.0 { 0.0 } else { demand / available };
+        ratio(demand.prefill, allocation.prefill).max(ratio(demand.decode, allocation.decode))
     }
 
-    /// Workers for prompts when answers get what they need at this pressure.
+    /// Returns the prefill capacity left after serving `decode` demand at `load_ratio`.
     #[must_use]
-    pub fn left_for_prefill(self, decode: f64, pressure: f64) -> f64 {
-        let (own, others, both) = self.sides();
-        own + both - (decode / pressure - others).clamp(0.0, both)
+    pub fn available_for_prefill(self, decode: f64, load_ratio: f64) -> f64 {
+        let (dedicated, other_phase, both) = self.effective_counts();
+        dedicated + both - (decode / load_ratio - other_phase).clamp(0.0, both)
     }
 
-    /// Workers for answers when prompts get what they need at this pressure.
+    /// Returns the decode capacity left after serving `prefill` demand at `load_ratio`.
     #[must_use]
-    pub fn left_for_decode(self, prefill: f64, pressure: f64) -> f64 {
-        let (others, own, both) = self.sides();
-        own + both - (prefill / pressure - others).clamp(0.0, both)
+    pub fn available_for_decode(self, prefill: f64, load_ratio: f64) -> f64 {
+        let (other_phase, dedicated, both) = self.effective_counts();
+        dedicated + both - (prefill / load_ratio - other_phase).clamp(0.0, both)
     }
 }
 
@@ -163,41 +164,41 @@ mod tests {
 
     use super::*;
 
-    fn need(prefill: f64, decode: f64) -> Sides {
-        Sides { prefill, decode }
+    fn demand(prefill: f64, decode: f64) -> PhaseReplicas {
+        PhaseReplicas { prefill, decode }
     }
 
-    fn fleet(both: u32, prefill: u32, decode: u32) -> Fleet {
-        Fleet { both, prefill, decode }
+    fn replicas(both: u32, prefill: u32, decode: u32) -> ReplicaCounts {
+        ReplicaCounts { both, prefill, decode }
     }
 
     #[test]
-    fn workers_for_both_go_where_they_are_needed() {
-        assert!((fleet(2, 0, 0).pressure(need(1.5, 0.1)) - 0.8).abs() < 1e-9);
-        assert!((fleet(1, 1, 1).pressure(need(1.5, 0.5)) - 0.75).abs() < 1e-9);
-        assert!((fleet(1, 1, 1).pressure(need(4.0, 0.5)) - 2.0).abs() < 1e-9, "one of two sides has them all");
-        assert!((fleet(0, 1, 3).pressure(need(1.5, 1.5)) - 1.5).abs() < 1e-9);
-        assert!((fleet(0, 0, 2).pressure(need(0.5, 1.0)) - 0.75).abs() < 1e-9, "nobody else computes prompts");
-        assert_eq!(fleet(0, 0, 0).pressure(need(0.0, 0.0)), 0.0);
-        assert!(fleet(0, 0, 0).pressure(need(0.1, 0.0)).is_infinite());
+    fn aggregated_workers_are_allocated_by_demand() {
+        assert!((replicas(2, 0, 0).load_ratio(demand(1.5, 0.1)) - 0.8).abs() < 1e-9);
+        assert!((replicas(1, 1, 1).load_ratio(demand(1.5, 0.5)) - 0.75).abs() < 1e-9);
+        assert!((replicas(1, 1, 1).load_ratio(demand(4.0, 0.5)) - 2.0).abs() < 1e-9, "prefill gets all aggregated capacity");
+        assert!((replicas(0, 1, 3).load_ratio(demand(1.5, 1.5)) - 1.5).abs() < 1e-9);
+        assert!((replicas(0, 0, 2).load_ratio(demand(0.5, 1.0)) - 0.75).abs() < 1e-9, "decode workers also run prefill");
+        assert_eq!(replicas(0, 0, 0).load_ratio(demand(0.0, 0.0)), 0.0);
+        assert!(replicas(0, 0, 0).load_ratio(demand(0.1, 0.0)).is_infinite());
     }
 
     proptest! {
         #[test]
-        fn more_workers_press_less_and_more_work_presses_more(
+        fn load_ratio_is_monotonic_in_replicas_and_demand(
             (both, prefill, decode) in (0u32..5, 0u32..5, 0u32..5), p in 0.0f64..9.0, d in 0.0f64..9.0,
         ) {
-            let fleet = fleet(both, prefill, decode);
-            if !fleet.keeps(1) {
+            let replicas = replicas(both, prefill, decode);
+            if !replicas.meets_minimum(1) {
                 return Ok(());
             }
-            let before = fleet.pressure(need(p, d));
-            for role in [Role::Both, Role::Prefill, Role::Decode] {
-                prop_assert!(fleet.with(role).pressure(need(p, d)) <= before + 1e-9);
+            let before = replicas.load_ratio(demand(p, d));
+            for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
+                prop_assert!(replicas.with_added(role).load_ratio(demand(p, d)) <= before + 1e-9);
             }
-            prop_assert!(fleet.pressure(need(p + 0.5, d)) >= before - 1e-9);
-            let shares = fleet.shares(need(p, d));
-            prop_assert!((shares.prefill + shares.decode - f64::from(fleet.total())).abs() < 1e-9);
+            prop_assert!(replicas.load_ratio(demand(p + 0.5, d)) >= before - 1e-9);
+            let allocation = replicas.allocate(demand(p, d));
+            prop_assert!((allocation.prefill + allocation.decode - f64::from(replicas.total())).abs() < 1e-9);
         }
     }
 }

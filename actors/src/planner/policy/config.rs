@@ -1,4 +1,4 @@
-//! What a planner goes by: targets, bounds, and how long it looks before it does something. Pure.
+//! Autoscaler configuration: latency targets, replica limits and stabilization windows.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,20 +9,20 @@ use serde::Serialize;
 
 use super::load_predictor::PredictorKind;
 
-/// What becomes of decisions.
+/// Whether the planner runs and applies its decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Mode {
-    /// None are taken.
+pub enum PlannerMode {
+    /// The planner is disabled.
     Off,
-    /// They are shown, and nothing is touched.
+    /// Decisions are reported but not applied.
     #[default]
     Advise,
-    /// They are carried out.
+    /// Decisions are applied.
     Act,
 }
 
-impl fmt::Display for Mode {
+impl fmt::Display for PlannerMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Off => "off",
@@ -32,88 +32,88 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A word that is no mode.
+/// An unrecognized planner mode.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no mode; modes are off, advise and act")]
-pub struct NoMode(String);
+#[error("unknown planner mode `{0}`; expected off, advise or act")]
+pub struct ParsePlannerModeError(String);
 
-impl FromStr for Mode {
-    type Err = NoMode;
+impl FromStr for PlannerMode {
+    type Err = ParsePlannerModeError;
 
-    fn from_str(text: &str) -> Result<Self, NoMode> {
+    fn from_str(text: &str) -> Result<Self, ParsePlannerModeError> {
         match text {
             "off" => Ok(Self::Off),
             "advise" => Ok(Self::Advise),
             "act" => Ok(Self::Act),
-            other => Err(NoMode(other.to_owned())),
+            other => Err(ParsePlannerModeError(other.to_owned())),
         }
     }
 }
 
-/// See the module.
+/// Autoscaling parameters, applied to each model separately.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Rules {
-    /// What becomes of decisions.
-    pub mode: Mode,
-    /// There is something that starts and stops workers.
-    pub scales: bool,
-    /// Time to the first token to keep, milliseconds.
+pub struct AutoscalerConfig {
+    /// Whether decisions are applied.
+    pub mode: PlannerMode,
+    /// Whether a scaling hook is available to start and stop workers.
+    pub can_scale: bool,
+    /// Target time to first token, in milliseconds.
     pub ttft_ms: f64,
-    /// Time between two tokens to keep, milliseconds.
+    /// Target inter-token latency, in milliseconds.
     pub itl_ms: f64,
-    /// Workers that must stay able to compute prompts, and to answer; at least 1.
-    pub min: u32,
-    /// Workers of a model at most, all roles together.
-    pub max: u32,
-    /// Between two looks.
+    /// Minimum replicas able to run each phase, at least 1.
+    pub min_replicas: u32,
+    /// Maximum replicas across all roles.
+    pub max_replicas: u32,
+    /// Time between evaluations.
     pub interval: Duration,
-    /// How the next interval is guessed.
+    /// Request rate forecasting method.
     pub predictor: PredictorKind,
-    /// Share of a worker's time that is planned with: the rest is for what comes unevenly.
-    pub use_max: f64,
-    /// Looks in a row that must show a want before it is met.
-    pub up_looks: usize,
-    /// Looks in a row that must show too much before a worker goes.
-    pub down_looks: usize,
-    /// Looks in which nothing more is done after something changed.
-    pub cool_looks: u32,
-    /// Looks after which what was begun is given up.
-    pub expire_looks: u32,
-    /// Workers that one decision adds at most.
-    pub step_max: u32,
+    /// Target worker utilization, 0 to 1. The remainder is headroom for bursts.
+    pub target_utilization: f64,
+    /// Length of the scale-up stabilization window.
+    pub scale_up_intervals: usize,
+    /// Length of the scale-down stabilization window.
+    pub scale_down_intervals: usize,
+    /// Intervals without action after a replica change.
+    pub cooldown_intervals: u32,
+    /// Intervals after which a pending action is abandoned.
+    pub action_timeout_intervals: u32,
+    /// Maximum replicas added per decision.
+    pub max_scale_up_step: u32,
 }
 
-impl Default for Rules {
+impl Default for AutoscalerConfig {
     fn default() -> Self {
         Self {
-            mode: Mode::default(),
-            scales: false,
+            mode: PlannerMode::default(),
+            can_scale: false,
             ttft_ms: 500.0,
             itl_ms: 50.0,
-            min: 1,
-            max: 8,
+            min_replicas: 1,
+            max_replicas: 8,
             interval: Duration::from_secs(10),
             predictor: PredictorKind::default(),
-            use_max: 0.8,
-            up_looks: 2,
-            down_looks: 12,
-            cool_looks: 3,
-            expire_looks: 30,
-            step_max: 8,
+            target_utilization: 0.8,
+            scale_up_intervals: 2,
+            scale_down_intervals: 12,
+            cooldown_intervals: 3,
+            action_timeout_intervals: 30,
+            max_scale_up_step: 8,
         }
     }
 }
 
-impl Rules {
-    /// How long nothing more is done after something changed.
+impl AutoscalerConfig {
+    /// Returns the cooldown period after a replica change.
     #[must_use]
-    pub fn cool(&self) -> Duration {
-        self.interval * self.cool_looks
+    pub fn cooldown(&self) -> Duration {
+        self.interval * self.cooldown_intervals
     }
 
-    /// When what was begun is given up.
+    /// Returns the time after which a pending action is abandoned.
     #[must_use]
-    pub fn expiry(&self) -> Duration {
-        self.interval * self.expire_looks
+    pub fn action_timeout(&self) -> Duration {
+        self.interval * self.action_timeout_intervals
     }
 }

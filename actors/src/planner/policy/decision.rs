@@ -1,6 +1,7 @@
-//! What a planner says: its decisions with their reasons, and the figures behind them. Pure.
+//! Scaling decisions and the metrics behind them.
 //!
-//! They cross nodes as MessagePack and are printed as a table or JSON; fields are only ever appended.
+//! These types cross nodes as MessagePack and appear in `starling plan --json`, so serialized
+//! fields are append-only.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,45 +10,46 @@ use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::WorkerId;
 
-use super::capacity::Fleet;
-use super::capacity::Sides;
-use super::replica_estimate::Need;
-use super::replica_estimate::Shape;
+use super::capacity::ReplicaCounts;
+use super::capacity::PhaseReplicas;
+use super::replica_estimate::ReplicaEstimate;
+use super::replica_estimate::RequestProfile;
 use super::observation::Observation;
-use starling_protocol::disagg::Role;
+use starling_protocol::disagg::WorkerRole;
 
-/// What should be done.
+/// A change to a model's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
-    /// Nothing.
+pub enum ScalingAction {
+    /// Make no change.
     Hold,
-    /// A running worker gets another role.
+    /// Switch a running worker's role.
     Switch {
-        /// Who.
+        /// Worker to switch.
         worker: WorkerId,
-        /// Its role now.
-        from: Role,
-        /// The one that it should have.
-        to: Role,
+        /// Current role.
+        from: WorkerRole,
+        /// New role.
+        to: WorkerRole,
     },
-    /// So many workers should run, by role; those that are drained are not among them.
+    /// Set the replica counts through the scaling hook.
     Scale {
-        /// How many should run.
-        wanted: Fleet,
-        /// Workers that were drained for it and can be stopped.
+        /// Desired replicas, excluding drained workers.
+        #[serde(rename = "wanted")]
+        desired: ReplicaCounts,
+        /// Drained workers to terminate.
         remove: Vec<WorkerId>,
     },
-    /// A worker takes nothing new, and what runs there goes on elsewhere: afterwards it can be stopped.
+    /// Stop admitting requests to a worker and migrate its running ones before removal.
     Drain {
-        /// Who.
+        /// Worker to drain.
         worker: WorkerId,
-        /// Its role.
-        role: Role,
+        /// The worker's role.
+        role: WorkerRole,
     },
 }
 
-impl Action {
-    /// A fixed word for labels.
+impl ScalingAction {
+    /// Returns the metric label value.
     #[must_use]
     pub const fn label(&self) -> &'static str {
         match self {
@@ -59,24 +61,28 @@ impl Action {
     }
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for ScalingAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Hold => f.write_str("hold"),
             Self::Switch { worker, from, to } => write!(f, "switch {worker} from {from} to {to}"),
-            Self::Scale { wanted, .. } => write!(f, "want {wanted}"),
+            Self::Scale { desired, .. } => write!(f, "scale to {desired}"),
             Self::Drain { worker, role } => write!(f, "drain {worker} ({role})"),
         }
     }
 }
 
-impl fmt::Display for Fleet {
+impl fmt::Display for ReplicaCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut first = true;
-        for role in [Role::Both, Role::Prefill, Role::Decode] {
+        for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
             let count = self.count(role);
             if count > 0 {
-                write!(f, "{}{count} {role}", if first { "" } else { ", " })?;
+                let separator = if first { "" } else { ", " };
+                match role {
+                    WorkerRole::Both => write!(f, "{separator}{count} aggregated")?,
+                    _ => write!(f, "{separator}{count} {role}")?,
+                }
                 first = false;
             }
         }
@@ -84,96 +90,100 @@ impl fmt::Display for Fleet {
     }
 }
 
-/// One decision.
+/// A scaling action and its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
-    /// What should be done.
-    pub action: Action,
-    /// Why, in words.
+pub struct ScalingDecision {
+    /// Action to apply or recommend.
+    pub action: ScalingAction,
+    /// Explanation shown to operators.
     pub reason: String,
 }
 
-impl Decision {
+impl ScalingDecision {
     pub(super) fn hold(reason: impl Into<String>) -> Self {
-        Self { action: Action::Hold, reason: reason.into() }
+        Self { action: ScalingAction::Hold, reason: reason.into() }
     }
 }
 
-/// What was seen in an interval, as far as people want to know.
+/// One interval's metrics, as shown to operators. Percentiles are `None` without samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Figures {
-    /// Requests a second.
+pub struct LoadMetrics {
+    /// Observed requests per second.
     pub rate: f64,
-    /// Requests a second that are expected next.
+    /// Predicted requests per second.
     pub forecast: f64,
-    /// Requests that wait for a worker with room.
+    /// Requests in router queues.
     pub waiting: u32,
-    /// Tokens of a usual prompt.
+    /// Average prompt length.
     pub prompt_tokens: f64,
-    /// Tokens of a usual answer.
-    pub answer_tokens: f64,
-    /// Share of a prompt's blocks that are cached where it goes, 0 to 1.
+    /// Average output length.
+    pub output_tokens: f64,
+    /// Prefix cache hit rate, 0 to 1.
     pub cached: f64,
-    /// Half of the first tokens came within so many milliseconds; `None` when none came.
+    /// Median time to first token.
     pub ttft_p50_ms: Option<f64>,
-    /// Nearly all of them.
+    /// 99th percentile time to first token.
     pub ttft_p99_ms: Option<f64>,
-    /// Half of the answers had so many milliseconds between tokens.
+    /// Median inter-token latency.
     pub itl_p50_ms: Option<f64>,
-    /// Nearly all of them.
+    /// 99th percentile inter-token latency.
     pub itl_p99_ms: Option<f64>,
-    /// Nearly all that waited for a worker did so for less than these milliseconds.
+    /// 99th percentile router queue time of queued requests.
     pub wait_p99_ms: Option<f64>,
-    /// Share of the workers' time that prompts took, 0 to about 1.
-    pub prefill_use: f64,
-    /// Share of the batch that keeps the target that answers took, 0 to about 1.
-    pub decode_use: f64,
-    /// Share of KV blocks held by live sequences, 0 to 1.
-    pub kv_use: f64,
+    /// Fraction of prefill capacity in use, 0 to about 1.
+    pub prefill_utilization: f64,
+    /// Batch size relative to the largest that meets the ITL target, 0 to about 1.
+    pub decode_utilization: f64,
+    /// Fraction of KV blocks held by active sequences.
+    pub kv_utilization: f64,
 }
 
-impl Figures {
-    pub(super) fn of(observation: &Observation, shape: &Shape, forecast: f64, need: &Need) -> Self {
-        let seen = &observation.seen;
+impl LoadMetrics {
+    pub(super) fn from_observation(observation: &Observation, profile: &RequestProfile, forecast: f64, estimate: &ReplicaEstimate) -> Self {
+        let traffic = &observation.traffic;
         Self {
-            rate: rate(observation),
+            rate: request_rate(observation),
             forecast,
-            waiting: seen.waiting,
-            prompt_tokens: shape.prompt,
-            answer_tokens: shape.answer,
-            cached: shape.cached,
-            ttft_p50_ms: seen.ttft.quantile(0.5),
-            ttft_p99_ms: seen.ttft.quantile(0.99),
-            itl_p50_ms: seen.itl.quantile(0.5),
-            itl_p99_ms: seen.itl.quantile(0.99),
-            wait_p99_ms: seen.waits.quantile(0.99),
-            prefill_use: need.prefill_use,
-            decode_use: need.decode_use,
-            kv_use: need.kv_use,
+            waiting: traffic.queue_depth,
+            prompt_tokens: profile.prompt_tokens,
+            output_tokens: profile.output_tokens,
+            cached: profile.hit_rate,
+            ttft_p50_ms: traffic.ttft.quantile(0.5),
+            ttft_p99_ms: traffic.ttft.quantile(0.99),
+            itl_p50_ms: traffic.itl.quantile(0.5),
+            itl_p99_ms: traffic.itl.quantile(0.99),
+            wait_p99_ms: traffic.queue_time.quantile(0.99),
+            prefill_utilization: estimate.prefill_utilization,
+            decode_utilization: estimate.decode_utilization,
+            kv_utilization: estimate.kv_utilization,
         }
     }
 }
 
-/// Requests a second in an interval.
-pub(super) fn rate(observation: &Observation) -> f64 {
-    observation.seen.arrivals as f64 / observation.window.as_secs_f64()
+/// Returns arrivals per second.
+pub(super) fn request_rate(observation: &Observation) -> f64 {
+    observation.traffic.arrivals as f64 / observation.window.as_secs_f64()
 }
 
-/// What one look came to.
+/// The result of one autoscaler evaluation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Outlook {
-    /// What follows.
-    pub decision: Decision,
-    /// The workers that are there and sound.
-    pub now: Fleet,
-    /// Those that should be there.
-    pub wanted: Fleet,
-    /// Workers that the load takes.
-    pub need: Sides,
-    /// What is needed for each worker that is there; above 1 they do not suffice.
-    pub pressure: f64,
-    /// What it was seen by.
-    pub figures: Figures,
-    /// Nothing is done for so long after a change, if nothing else is against it; zero when something may be done.
-    pub cools: Duration,
+pub struct Evaluation {
+    /// Selected action and its reason.
+    pub decision: ScalingDecision,
+    /// Current healthy replicas.
+    #[serde(rename = "now")]
+    pub current: ReplicaCounts,
+    /// Desired replicas.
+    #[serde(rename = "wanted")]
+    pub desired: ReplicaCounts,
+    /// Replicas required by the load.
+    pub demand: PhaseReplicas,
+    /// Demand divided by capacity; above 1 means overload.
+    #[serde(rename = "pressure")]
+    pub load_ratio: f64,
+    /// Metrics behind the decision.
+    #[serde(rename = "figures")]
+    pub metrics: LoadMetrics,
+    /// Time left in the cooldown, or zero.
+    pub cooldown_remaining: Duration,
 }

@@ -1,9 +1,8 @@
-//! How many workers a model needs and what they should be for: decided from what was seen, without I/O and without a clock.
+//! I/O-free autoscaling policy that chooses a model's replica counts and worker roles.
 //!
-//! [`observation`] turns counters of routers and workers into an [`Observation`] of one interval, [`load_predictor`] says what the next one
-//! brings, [`replica_estimate`] how many workers that takes, [`capacity`] how far those that are there suffice, and [`autoscaler`] what follows: a
-//! worker gets another role, another number of workers is wanted, one is drained before it goes, or nothing. Each decision has
-//! its reason in words. Called by the actor in [`crate::planner`]. Never: acts; time is an argument.
+//! [`observation`] computes per-interval metrics, [`load_predictor`] forecasts the request rate,
+//! [`replica_estimate`] converts it to replica demand, [`capacity`] compares demand with current
+//! replicas, and [`autoscaler`] selects an action.
 
 pub mod autoscaler;
 pub mod capacity;
@@ -15,17 +14,17 @@ mod tests;
 pub mod observation;
 pub mod decision;
 
-pub use autoscaler::Plan;
-pub use capacity::Fleet;
-pub use config::Mode;
-pub use config::Rules;
-pub use starling_router::stats::traffic::Seen;
-pub use starling_router::stats::traffic::SeenAll;
-pub use observation::Baseline;
+pub use autoscaler::Autoscaler;
+pub use capacity::ReplicaCounts;
+pub use config::PlannerMode;
+pub use config::AutoscalerConfig;
+pub use starling_router::stats::traffic::TrafficCounters;
+pub use starling_router::stats::traffic::TrafficSnapshot;
+pub use observation::DeltaTracker;
 pub use observation::Observation;
-pub use observation::Raw;
-pub use observation::WorkerSeen;
-pub use decision::Action;
-pub use decision::Decision;
-pub use decision::Figures;
-pub use decision::Outlook;
+pub use observation::CounterSnapshot;
+pub use observation::WorkerObservation;
+pub use decision::ScalingAction;
+pub use decision::ScalingDecision;
+pub use decision::LoadMetrics;
+pub use decision::Evaluation;

@@ -1,6 +1,4 @@
-//! Counters of routers and workers, made into what happened in one interval.
-//!
-//! Called by the actor once an interval and model. Pure. Bounds: one state a router and one a worker, forgotten with them.
+//! Converts cumulative router and worker counters into per-interval observations.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,113 +7,115 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
 
-use starling_router::stats::traffic::Seen;
-use starling_protocol::disagg::Role;
-use starling_protocol::load::Rates;
+use starling_router::stats::traffic::TrafficCounters;
+use starling_protocol::disagg::WorkerRole;
+use starling_protocol::load::StepRates;
 
-/// One worker as its last report and the directory have it.
+/// A worker's state, from its latest load report and the service directory.
 #[derive(Debug, Clone, PartialEq)]
-pub struct WorkerSeen {
-    /// Who.
+pub struct WorkerObservation {
+    /// Worker identity.
     pub id: WorkerId,
-    /// In which life.
+    /// Changes when the worker restarts.
     pub incarnation: Incarnation,
-    /// What it is for.
-    pub role: Role,
-    /// It is heard and works.
-    pub sound: bool,
-    /// Its process is there for it alone: it can be stopped without taking anything else along.
+    /// Phases the worker runs.
+    pub role: WorkerRole,
+    /// Whether the worker is healthy and reporting load.
+    pub healthy: bool,
+    /// Whether the worker has a dedicated process that can safely be terminated.
     pub removable: bool,
-    /// How fast it is, once it knows.
-    pub rates: Option<Rates>,
-    /// Sequences that it decodes together.
-    pub sequences_max: u32,
-    /// Tokens that one of its steps computes, prompts and answers together.
-    pub step_tokens: u32,
-    /// KV blocks in its pool.
+    /// Measured step costs, once available.
+    pub rates: Option<StepRates>,
+    /// Maximum sequences per batch.
+    pub max_num_seqs: u32,
+    /// Maximum prefill and decode tokens per step.
+    pub max_num_batched_tokens: u32,
+    /// Total KV blocks.
     pub blocks: u32,
-    /// Those of them that live sequences hold.
+    /// KV blocks held by active sequences.
     pub blocks_pinned: u32,
-    /// Sequences in its batch.
+    /// Sequences in the running batch.
     pub running: u32,
-    /// Sequences that wait behind them.
+    /// Sequences waiting to be scheduled.
     pub waiting: u32,
     /// Prompt tokens not computed yet.
     pub queued_tokens: u64,
-    /// Prompt tokens computed: since its engine began in a [`Raw`], in the interval in an [`Observation`].
+    /// Tokens prefilled: cumulative in a [`CounterSnapshot`], per interval in an [`Observation`].
     pub prefilled: u64,
-    /// Tokens sampled, likewise.
+    /// Tokens generated, over the same period as `prefilled`.
     pub generated: u64,
 }
 
-/// What is known at one moment.
+/// A model's cumulative counters at one instant.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Raw {
-    /// What each router has counted; `None` of one that did not answer.
-    pub routers: BTreeMap<NodeId, Option<Seen>>,
-    /// Every worker of the model that takes requests.
-    pub workers: Vec<WorkerSeen>,
+pub struct CounterSnapshot {
+    /// Counters by router; `None` if the router did not respond.
+    pub routers: BTreeMap<NodeId, Option<TrafficCounters>>,
+    /// Workers that accept requests.
+    pub workers: Vec<WorkerObservation>,
     /// Tokens in a KV block, at least 1.
-    pub block_tokens: u32,
+    pub block_size: u32,
 }
 
-/// What happened in one interval, and how things stand at its end.
+/// Traffic during one interval and worker state at its end.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Observation {
-    /// How long it was, above zero.
+    /// Interval length, never zero.
     pub window: Duration,
-    /// What all routers saw, together.
-    pub seen: Seen,
-    /// Routers of which it is not known, in words.
+    /// Traffic summed over all routers.
+    pub traffic: TrafficCounters,
+    /// One explanation per router whose metrics are unavailable.
     pub missing: Vec<String>,
-    /// The workers.
-    pub workers: Vec<WorkerSeen>,
+    /// Workers that accept requests.
+    pub workers: Vec<WorkerObservation>,
     /// Tokens in a KV block, at least 1.
-    pub block_tokens: u32,
+    pub block_size: u32,
 }
 
-/// What was known at the moment before.
+/// Keeps the previous counter values to compute deltas.
 #[derive(Debug, Default)]
-pub struct Baseline {
-    at: Option<Duration>,
-    routers: BTreeMap<NodeId, Seen>,
+pub struct DeltaTracker {
+    updated_at: Option<Duration>,
+    routers: BTreeMap<NodeId, TrafficCounters>,
     workers: BTreeMap<WorkerId, (Incarnation, u64, u64)>,
 }
 
-impl Baseline {
-    /// Takes a moment; what happened since the one before it. `None` for the first one, and for one at the same time.
-    pub fn take(&mut self, raw: Raw, now: Duration) -> Option<Observation> {
-        let before = self.at.replace(now);
-        let mut seen = Seen::default();
+impl DeltaTracker {
+    /// Returns the change since the previous snapshot, or `None` if there is none or no time has
+    /// elapsed.
+    pub fn update(&mut self, snapshot: CounterSnapshot, now: Duration) -> Option<Observation> {
+        let previous = self.updated_at.replace(now);
+        let mut traffic = TrafficCounters::default();
         let mut missing = Vec::new();
-        for (router, told) in &raw.routers {
-            match (told, self.routers.get(router)) {
-                (None, _) => missing.push(format!("router {router} did not answer")),
-                // Of one that is new it is not known how long it has counted.
-                (Some(_), None) => missing.push(format!("router {router} is new here")),
-                (Some(told), Some(before)) => seen.merge(&told.since(before)),
+        for (router, counters) in &snapshot.routers {
+            match (counters, self.routers.get(router)) {
+                (None, _) => missing.push(format!("failed to get metrics from router {router}")),
+                // The first sample covers an unknown period.
+                (Some(_), None) => missing.push(format!("waiting for a full interval of metrics from router {router}")),
+                (Some(counters), Some(previous)) => traffic.merge(&counters.since(previous)),
             }
         }
-        // Of one that did not answer, the next answer spans more than one interval: it begins anew.
+        // Drop the baselines of unresponsive routers, whose next delta would span several
+        // intervals.
         self.routers.clear();
-        self.routers.extend(raw.routers.into_iter().filter_map(|(router, told)| Some((router, told?))));
-        let workers: Vec<WorkerSeen> = raw.workers.into_iter().map(|worker| self.since(worker)).collect();
+        self.routers.extend(snapshot.routers.into_iter().filter_map(|(router, counters)| Some((router, counters?))));
+        let workers: Vec<WorkerObservation> = snapshot.workers.into_iter().map(|worker| self.worker_delta(worker)).collect();
         self.workers.retain(|id, _| workers.iter().any(|worker| worker.id == *id));
-        let window = before.and_then(|before| now.checked_sub(before)).filter(|window| !window.is_zero())?;
-        Some(Observation { window, seen, missing, workers, block_tokens: raw.block_tokens.max(1) })
+        let window = previous.and_then(|previous| now.checked_sub(previous)).filter(|window| !window.is_zero())?;
+        Some(Observation { window, traffic, missing, workers, block_size: snapshot.block_size.max(1) })
     }
 
-    /// A worker with its counters of the interval. An engine that began anew counts from zero; of a worker that is new, the
-    /// interval is not known.
-    fn since(&mut self, worker: WorkerSeen) -> WorkerSeen {
-        let now = (worker.incarnation, worker.prefilled, worker.generated);
-        let (prefilled, generated) = match self.workers.insert(worker.id.clone(), now) {
-            Some((life, prefilled, generated)) if life == worker.incarnation => {
-                let more = |now: u64, before: u64| now.checked_sub(before).unwrap_or(now);
-                (more(worker.prefilled, prefilled), more(worker.generated, generated))
+    /// Replaces cumulative counters with deltas, handling counter resets. A new incarnation yields
+    /// zero.
+    fn worker_delta(&mut self, worker: WorkerObservation) -> WorkerObservation {
+        let counters = (worker.incarnation, worker.prefilled, worker.generated);
+        let (prefilled, generated) = match self.workers.insert(worker.id.clone(), counters) {
+            Some((incarnation, prefilled, generated)) if incarnation == worker.incarnation => {
+                let delta = |current: u64, previous: u64| current.checked_sub(previous).unwrap_or(current);
+                (delta(worker.prefilled, prefilled), delta(worker.generated, generated))
             }
             _ => (0, 0),
         };
-        WorkerSeen { prefilled, generated, ..worker }
+        WorkerObservation { prefilled, generated, ..worker }
     }
 }

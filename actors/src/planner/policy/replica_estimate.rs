@@ -1,274 +1,268 @@
-//! How many workers a load takes, from what workers have learned about their own speed and from what has piled up.
+//! Estimates replica demand from the request rate, measured step costs and backlog.
 //!
-//! Prompts take `requests × tokens that are not cached × time a token` of workers' time, and no more of a worker's than leaves
-//! the wait for it within the target. Answers take as many workers as give all tokens at the largest batch whose steps keep the
-//! target. What waits already is to be gone within [`DRAIN_LOOKS`] looks. What runs counts as well, so that a load whose answers
-//! have not ended yet is seen. Pure.
+//! Prefill demand is `rate × uncached tokens × time per token`, divided by the utilization at which
+//! an M/D/1 queue meets the TTFT target. Decode demand is the output token rate divided by the
+//! throughput of the largest batch that meets the ITL target. Running sequences set a lower bound,
+//! so load is visible before any request completes.
 
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::capacity::Fleet;
-use super::capacity::Sides;
-use super::config::Rules;
-use starling_router::stats::latency_histogram::Times;
+use super::capacity::ReplicaCounts;
+use super::capacity::PhaseReplicas;
+use super::config::AutoscalerConfig;
+use starling_router::stats::latency_histogram::LatencyHistogram;
 use super::observation::Observation;
-use super::observation::WorkerSeen;
-use starling_protocol::load::Rates;
+use super::observation::WorkerObservation;
+use starling_protocol::load::StepRates;
 
-/// Looks within which what waits should be gone.
-const DRAIN_LOOKS: f64 = 6.0;
-/// Part of what comes that is added at most for what has piled up, or one worker when that is more.
-const PILED_MAX: f64 = 1.25;
-/// Weight of one interval in what requests are usually like.
-const SHAPE_PACE: f64 = 0.5;
-/// Share of KV blocks held above which more workers are needed.
-const KV_MAX: f64 = 0.9;
-/// A side used less than this is not what makes a target missed.
-const BUSY: f64 = 0.5;
-/// First tokens or steps that must have been seen before a missed target counts.
-const SAMPLES_MIN: u64 = 10;
-/// From so many on the slowest in a hundred are looked at, below it the middle.
-const SAMPLES_TAIL: u64 = 200;
-/// How far a missed target presses: just enough for one worker more.
-pub(super) const MISSED: f64 = 1.1;
+/// Intervals within which a backlog should clear.
+const BACKLOG_DRAIN_INTERVALS: f64 = 6.0;
+/// A backlog raises demand by at most this factor or one replica, whichever is larger.
+const MAX_BACKLOG_FACTOR: f64 = 1.25;
+const PROFILE_EWMA_ALPHA: f64 = 0.5;
+/// KV cache utilization above which more replicas are needed.
+const MAX_KV_UTILIZATION: f64 = 0.9;
+/// SLO violations are not attributed to a phase with lower utilization.
+const MIN_BOTTLENECK_UTILIZATION: f64 = 0.5;
+/// Latency samples required to detect an SLO violation.
+const MIN_SAMPLES: u64 = 10;
+/// With fewer samples, the median is compared with the target instead of p99.
+const MIN_P99_SAMPLES: u64 = 200;
+/// Load ratio imposed by a sustained SLO violation, just enough to trigger a scale-up.
+pub(super) const VIOLATION_LOAD_RATIO: f64 = 1.1;
 
-/// What requests are usually like.
+/// EWMAs of request lengths and the cache hit rate.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Shape {
-    /// Tokens of a prompt.
-    pub prompt: f64,
-    /// Tokens of an answer; 0 before one has ended.
-    pub answer: f64,
-    /// Share of a prompt's blocks that are cached where it goes, 0 to 1.
-    pub cached: f64,
-    /// Intervals in it.
-    known: (u32, u32, u32),
+pub struct RequestProfile {
+    /// Average prompt length.
+    pub prompt_tokens: f64,
+    /// Average output length; 0 until a request completes.
+    pub output_tokens: f64,
+    /// Prefix cache hit rate, 0 to 1.
+    pub hit_rate: f64,
+    /// Sample counts of the three averages, in field order.
+    num_samples: (u32, u32, u32),
 }
 
-impl Default for Shape {
+impl Default for RequestProfile {
     fn default() -> Self {
-        Self { prompt: 0.0, answer: 0.0, cached: 0.0, known: (0, 0, 0) }
+        Self { prompt_tokens: 0.0, output_tokens: 0.0, hit_rate: 0.0, num_samples: (0, 0, 0) }
     }
 }
 
-impl Shape {
-    /// Takes an interval. Where nothing came it stays as it was.
-    pub fn learn(&mut self, observation: &Observation) {
-        let seen = &observation.seen;
-        let take = |value: &mut f64, known: &mut u32, sum: u64, count: u64| {
+impl RequestProfile {
+    /// Updates each average for which the interval has data.
+    pub fn update(&mut self, observation: &Observation) {
+        let traffic = &observation.traffic;
+        let update_ewma = |value: &mut f64, num_samples: &mut u32, sum: u64, count: u64| {
             if count == 0 {
                 return;
             }
             let mean = sum as f64 / count as f64;
-            *value = if *known == 0 { mean } else { *value + (mean - *value) * SHAPE_PACE };
-            *known = known.saturating_add(1);
+            *value = if *num_samples == 0 { mean } else { *value + (mean - *value) * PROFILE_EWMA_ALPHA };
+            *num_samples = num_samples.saturating_add(1);
         };
-        take(&mut self.prompt, &mut self.known.0, seen.prompt_tokens, seen.arrivals);
-        take(&mut self.answer, &mut self.known.1, seen.answer_tokens, seen.ended);
-        take(&mut self.cached, &mut self.known.2, seen.hit_blocks, seen.blocks);
+        update_ewma(&mut self.prompt_tokens, &mut self.num_samples.0, traffic.prompt_tokens, traffic.arrivals);
+        update_ewma(&mut self.output_tokens, &mut self.num_samples.1, traffic.output_tokens, traffic.completed);
+        update_ewma(&mut self.hit_rate, &mut self.num_samples.2, traffic.hit_blocks, traffic.blocks);
     }
 }
 
-/// What is needed, and the figures it comes from.
+/// Estimated replica demand and its inputs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Need {
-    /// Workers.
-    pub sides: Sides,
-    /// Those that what comes takes, without what has piled up: which side starves does not change it.
-    pub flow: Sides,
-    /// Milliseconds of a worker for one prompt token: the mean of the workers that know theirs.
+pub struct ReplicaEstimate {
+    /// Replicas required, including for the backlog.
+    pub demand: PhaseReplicas,
+    /// Demand excluding the backlog, and thus independent of which phase is the bottleneck.
+    pub steady_demand: PhaseReplicas,
+    /// Mean prefill time per token, in milliseconds.
     pub prefill_ms: f64,
-    /// Sequences of a batch whose steps keep the target.
-    pub batch: f64,
-    /// Share of the workers' time that prompts took, 0 to about 1.
-    pub prefill_use: f64,
-    /// Share of their batches that answers took, by the batch that keeps the target.
-    pub decode_use: f64,
-    /// Share of their KV blocks that live sequences hold, 0 to 1.
-    pub kv_use: f64,
-    /// The target for the first token was missed, and more workers would help.
+    /// Largest decode batch within the ITL target and the KV and sequence limits.
+    pub batch_size: f64,
+    /// Fraction of prefill capacity in use, 0 to about 1.
+    pub prefill_utilization: f64,
+    /// Running sequences per decode replica, relative to `batch_size`.
+    pub decode_utilization: f64,
+    /// Fraction of KV blocks held by active sequences.
+    pub kv_utilization: f64,
+    /// TTFT exceeds its target and more replicas would help.
     pub ttft_missed: bool,
-    /// The target between tokens was missed, likewise.
+    /// ITL exceeds its target and more replicas would help.
     pub itl_missed: bool,
 }
 
-/// What `rate` requests a second take. `lasting` says that targets were missed for long enough to count.
+/// Estimates the demand at `rate` requests per second. SLO violations add demand only if
+/// `sustained_violation` is set.
 #[must_use]
-pub fn need(
+pub fn estimate_replicas(
     observation: &Observation,
-    shape: &Shape,
+    profile: &RequestProfile,
     rate: f64,
-    fleet: Fleet,
-    rules: &Rules, lasting: bool,
-) -> Need {
-    let sound: Vec<&WorkerSeen> = observation.workers.iter().filter(|worker| worker.sound).collect();
-    let rates = mean_rates(&sound);
-    let drain_secs = rules.interval.as_secs_f64() * DRAIN_LOOKS;
-    let waiting = f64::from(observation.seen.waiting) / drain_secs;
-    let token_ms = prompt_token_ms(&sound, rates);
-    let prompts = Prompts::new(shape, token_ms, rates.step_ms, rules);
-    let answers = Answers::new(observation, &sound, shape, rates, rules);
-    let queued: u64 = sound.iter().map(|worker| worker.queued_tokens).sum();
+    replicas: ReplicaCounts,
+    config: &AutoscalerConfig, sustained_violation: bool,
+) -> ReplicaEstimate {
+    let healthy: Vec<&WorkerObservation> = observation.workers.iter().filter(|worker| worker.healthy).collect();
+    let rates = mean_rates(&healthy);
+    let drain_secs = config.interval.as_secs_f64() * BACKLOG_DRAIN_INTERVALS;
+    let backlog_rate = f64::from(observation.traffic.queue_depth) / drain_secs;
+    let token_ms = prompt_token_ms(&healthy, rates);
+    let prefill_model = PrefillModel::new(profile, token_ms, rates.step_ms, config);
+    let decode_model = DecodeModel::new(observation, &healthy, profile, rates, config);
+    let queued: u64 = healthy.iter().map(|worker| worker.queued_tokens).sum();
     let queued = queued as f64 * token_ms / 1e3 / drain_secs;
-    let mut flow = Sides { prefill: prompts.workers(rate, 0.0), decode: answers.workers(rate, shape) };
-    let prefilled: u64 = sound.iter().map(|worker| worker.prefilled).sum();
-    // Clients with a concurrency limit send nothing while their requests are queued, so arrivals alone can make a saturated
-    // fleet look idle. With a backlog, demand is at least the measured throughput.
-    if observation.seen.waiting > 0 || sound.iter().any(|worker| worker.waiting > 0) {
+    let mut steady_demand = PhaseReplicas { prefill: prefill_model.replicas_for_rate(rate, 0.0), decode: decode_model.replicas_for_rate(rate, profile) };
+    let prefilled: u64 = healthy.iter().map(|worker| worker.prefilled).sum();
+    // Closed-loop clients send nothing while their requests are queued, so arrivals alone can make
+    // saturated workers appear idle. With a backlog, demand is at least the measured throughput.
+    if observation.traffic.queue_depth > 0 || healthy.iter().any(|worker| worker.waiting > 0) {
         let seconds = observation.window.as_secs_f64();
-        let generated: u64 = sound.iter().map(|worker| worker.generated).sum();
-        flow = flow.most(Sides {
-            prefill: prompts.workers(0.0, prefilled as f64 * token_ms / 1e3 / seconds),
-            decode: generated as f64 / seconds / answers.tokens_per_second / answers.use_max,
+        let generated: u64 = healthy.iter().map(|worker| worker.generated).sum();
+        steady_demand = steady_demand.max(PhaseReplicas {
+            prefill: prefill_model.replicas_for_rate(0.0, prefilled as f64 * token_ms / 1e3 / seconds),
+            decode: generated as f64 / seconds / decode_model.tokens_per_second / decode_model.target_utilization,
         });
     }
-    let sides = Sides {
-        prefill: piled(prompts.workers(rate + waiting, queued), flow.prefill),
-        decode: piled(answers.workers(rate + waiting, shape).max(answers.held()), flow.decode),
+    let demand = PhaseReplicas {
+        prefill: cap_backlog_demand(prefill_model.replicas_for_rate(rate + backlog_rate, queued), steady_demand.prefill),
+        decode: cap_backlog_demand(decode_model.replicas_for_rate(rate + backlog_rate, profile).max(decode_model.replicas_for_running()), steady_demand.decode),
     };
-    let mut need = Need { sides, flow, prefill_ms: token_ms, batch: answers.batch, ..Need::default() };
-    let shares = fleet.shares(need.sides);
-    let of = |work: f64, there: f64| if there > 0.0 { work / there } else { 0.0 };
-    need.prefill_use = of(prefilled as f64 * token_ms / (observation.window.as_secs_f64() * 1e3), shares.prefill);
-    need.decode_use = of(answers.running / answers.batch, shares.decode);
-    need.kv_use = answers.kv_use;
-    need.miss(observation, prompts.alone_ms, rules);
-    if lasting {
-        need.press(fleet);
+    let mut estimate = ReplicaEstimate { demand, steady_demand, prefill_ms: token_ms, batch_size: decode_model.batch_size, ..ReplicaEstimate::default() };
+    let allocation = replicas.allocate(estimate.demand);
+    let ratio = |work: f64, available: f64| if available > 0.0 { work / available } else { 0.0 };
+    estimate.prefill_utilization = ratio(prefilled as f64 * token_ms / (observation.window.as_secs_f64() * 1e3), allocation.prefill);
+    estimate.decode_utilization = ratio(decode_model.running / decode_model.batch_size, allocation.decode);
+    estimate.kv_utilization = decode_model.kv_utilization;
+    estimate.detect_slo_violations(observation, prefill_model.unloaded_ttft_ms, config);
+    if sustained_violation {
+        estimate.boost_for_violations(replicas);
     }
-    need
+    estimate
 }
 
-/// What has piled up calls for a part more than what comes, and it goes over time: for more it would be paid long after.
-fn piled(all: f64, flow: f64) -> f64 {
-    all.max(flow).min((flow * PILED_MAX).max(flow + 1.0))
+/// Limits the demand added by a backlog, because extra replicas would long outlast it.
+fn cap_backlog_demand(total: f64, steady_demand: f64) -> f64 {
+    total.max(steady_demand).min((steady_demand * MAX_BACKLOG_FACTOR).max(steady_demand + 1.0))
 }
 
-impl Need {
-    /// Which targets were missed on a side that has work and where more workers would help.
-    fn miss(&mut self, observation: &Observation, alone_ms: f64, rules: &Rules) {
-        let late = |times: &Times, target: f64| {
-            let quantile = if times.count() >= SAMPLES_TAIL { 0.99 } else { 0.5 };
-            times.count() >= SAMPLES_MIN && times.quantile(quantile).is_some_and(|ms| ms > target * 1.1)
+impl ReplicaEstimate {
+    /// Flags missed latency targets that more replicas could fix.
+    fn detect_slo_violations(&mut self, observation: &Observation, unloaded_ttft_ms: f64, config: &AutoscalerConfig) {
+        let exceeds_target = |histogram: &LatencyHistogram, target: f64| {
+            let quantile = if histogram.count() >= MIN_P99_SAMPLES { 0.99 } else { 0.5 };
+            histogram.count() >= MIN_SAMPLES && histogram.quantile(quantile).is_some_and(|ms| ms > target * 1.1)
         };
-        let seen = &observation.seen;
-        // A prompt that takes longer than that by itself does so among any number of workers.
+        let traffic = &observation.traffic;
+        // Scaling cannot help if TTFT exceeds the target even on an idle worker.
         self.ttft_missed =
-            late(&seen.ttft, rules.ttft_ms) && self.prefill_use.max(self.decode_use) > BUSY && alone_ms < rules.ttft_ms;
-        self.itl_missed = late(&seen.itl, rules.itl_ms) && self.decode_use > BUSY && self.batch > 1.0;
+            exceeds_target(&traffic.ttft, config.ttft_ms) && self.prefill_utilization.max(self.decode_utilization) > MIN_BOTTLENECK_UTILIZATION && unloaded_ttft_ms < config.ttft_ms;
+        self.itl_missed = exceeds_target(&traffic.itl, config.itl_ms) && self.decode_utilization > MIN_BOTTLENECK_UTILIZATION && self.batch_size > 1.0;
     }
 
-    /// A target that was missed presses for one worker more.
-    fn press(&mut self, fleet: Fleet) {
-        // A first token also waits for a place among the answers.
-        let by_prompts = self.prefill_use >= self.decode_use;
-        if self.ttft_missed && by_prompts {
-            let there = fleet.left_for_prefill(self.sides.decode, MISSED);
-            self.sides.prefill = self.sides.prefill.max(there * MISSED);
+    /// Raises the bottleneck phase's demand to trigger a scale-up.
+    fn boost_for_violations(&mut self, replicas: ReplicaCounts) {
+        // TTFT also includes waiting for a decode slot.
+        let is_prefill_bound = self.prefill_utilization >= self.decode_utilization;
+        if self.ttft_missed && is_prefill_bound {
+            let available = replicas.available_for_prefill(self.demand.decode, VIOLATION_LOAD_RATIO);
+            self.demand.prefill = self.demand.prefill.max(available * VIOLATION_LOAD_RATIO);
         }
-        if self.itl_missed || (self.ttft_missed && !by_prompts) {
-            let there = fleet.left_for_decode(self.sides.prefill, MISSED);
-            self.sides.decode = self.sides.decode.max(there * MISSED);
+        if self.itl_missed || (self.ttft_missed && !is_prefill_bound) {
+            let available = replicas.available_for_decode(self.demand.prefill, VIOLATION_LOAD_RATIO);
+            self.demand.decode = self.demand.decode.max(available * VIOLATION_LOAD_RATIO);
         }
     }
 }
 
-/// What prompts take.
-struct Prompts {
-    /// Milliseconds of a worker for each.
+struct PrefillModel {
+    /// Prefill time per request.
     work_ms: f64,
-    /// Until the first token of one that is alone.
-    alone_ms: f64,
-    /// Share of a worker's time that they may take.
-    bearable: f64,
+    unloaded_ttft_ms: f64,
+    max_utilization: f64,
 }
 
-impl Prompts {
-    fn new(shape: &Shape, token_ms: f64, step_ms: f64, rules: &Rules) -> Self {
-        let work_ms = shape.prompt * (1.0 - shape.cached).clamp(0.0, 1.0) * token_ms;
-        let alone_ms = work_ms + step_ms;
-        // A queue of one server whose work takes equally long waits `u / (2 (1 - u))` of it at the use u; solved for u.
-        let spare = 2.0 * (rules.ttft_ms - alone_ms).max(0.0);
-        let bearable = if work_ms > 0.0 { spare / (spare + work_ms) } else { 1.0 };
-        Self { work_ms, alone_ms, bearable: bearable.clamp(0.3, rules.use_max) }
+impl PrefillModel {
+    fn new(profile: &RequestProfile, token_ms: f64, step_ms: f64, config: &AutoscalerConfig) -> Self {
+        let work_ms = profile.prompt_tokens * (1.0 - profile.hit_rate).clamp(0.0, 1.0) * token_ms;
+        let unloaded_ttft_ms = work_ms + step_ms;
+        // Solve the M/D/1 mean wait, `work_ms * u / (2 * (1 - u))`, for the utilization `u`.
+        let slack = 2.0 * (config.ttft_ms - unloaded_ttft_ms).max(0.0);
+        let max_utilization = if work_ms > 0.0 { slack / (slack + work_ms) } else { 1.0 };
+        Self { work_ms, unloaded_ttft_ms, max_utilization: max_utilization.clamp(0.3, config.target_utilization) }
     }
 
-    /// Workers for so many a second, and so many seconds' work a second beside.
-    fn workers(&self, rate: f64, beside: f64) -> f64 {
-        (rate * self.work_ms / 1e3 + beside) / self.bearable
+    /// `extra_load` is in seconds of prefill work per second.
+    fn replicas_for_rate(&self, rate: f64, extra_load: f64) -> f64 {
+        (rate * self.work_ms / 1e3 + extra_load) / self.max_utilization
     }
 }
 
-/// What answers take.
-struct Answers {
-    /// Sequences in a batch whose steps keep the target.
-    batch: f64,
+struct DecodeModel {
+    /// Largest batch within the ITL target and the KV and sequence limits.
+    batch_size: f64,
     tokens_per_second: f64,
     running: f64,
-    kv_use: f64,
-    /// Workers that answer.
-    there: f64,
-    use_max: f64,
+    kv_utilization: f64,
+    num_workers: f64,
+    target_utilization: f64,
 }
 
-impl Answers {
-    fn new(observation: &Observation, sound: &[&WorkerSeen], shape: &Shape, rates: Rates, rules: &Rules) -> Self {
-        let answering = || sound.iter().filter(|worker| worker.role.decodes());
-        let there = answering().count() as f64;
-        let sum = |of: fn(&WorkerSeen) -> u32| answering().map(|worker| f64::from(of(worker))).sum::<f64>();
+impl DecodeModel {
+    fn new(observation: &Observation, healthy: &[&WorkerObservation], profile: &RequestProfile, rates: StepRates, config: &AutoscalerConfig) -> Self {
+        let decoders = || healthy.iter().filter(|worker| worker.role.can_decode());
+        let num_workers = decoders().count() as f64;
+        let sum = |field: fn(&WorkerObservation) -> u32| decoders().map(|worker| f64::from(field(worker))).sum::<f64>();
         let (blocks, pinned) = (sum(|worker| worker.blocks), sum(|worker| worker.blocks_pinned));
-        let each = there.max(1.0);
-        let context = shape.prompt + shape.answer / 2.0;
-        let tokens = blocks / each * f64::from(observation.block_tokens);
-        let fitting = if context > 0.0 && tokens > 0.0 { KV_MAX * tokens / context } else { f64::MAX };
-        let in_time = (rules.itl_ms - rates.step_ms) / rates.decode_ms_per_sequence.max(1e-6);
-        let batch = in_time.min(fitting).min(sum(|worker| worker.sequences_max) / each).max(1.0);
-        let step_ms = (rates.step_ms + batch * rates.decode_ms_per_sequence).max(1e-6);
+        let divisor = num_workers.max(1.0);
+        let context = profile.prompt_tokens + profile.output_tokens / 2.0;
+        let tokens = blocks / divisor * f64::from(observation.block_size);
+        let kv_limit = if context > 0.0 && tokens > 0.0 { MAX_KV_UTILIZATION * tokens / context } else { f64::MAX };
+        let itl_limit = (config.itl_ms - rates.step_ms) / rates.decode_ms_per_sequence.max(1e-6);
+        let batch_size = itl_limit.min(kv_limit).min(sum(|worker| worker.max_num_seqs) / divisor).max(1.0);
+        let step_ms = (rates.step_ms + batch_size * rates.decode_ms_per_sequence).max(1e-6);
         Self {
-            batch,
-            tokens_per_second: batch / step_ms * 1e3,
+            batch_size,
+            tokens_per_second: batch_size / step_ms * 1e3,
             running: sum(|worker| worker.running),
-            kv_use: if blocks > 0.0 { (pinned / blocks).min(1.0) } else { 0.0 },
-            there,
-            use_max: rules.use_max,
+            kv_utilization: if blocks > 0.0 { (pinned / blocks).min(1.0) } else { 0.0 },
+            num_workers,
+            target_utilization: config.target_utilization,
         }
     }
 
-    /// Workers for so many a second; by what runs before an answer has ended.
-    fn workers(&self, rate: f64, shape: &Shape) -> f64 {
-        if shape.answer > 0.0 { rate * shape.answer / self.tokens_per_second / self.use_max } else { self.held() }
+    /// Falls back to the running sequences until the output length is known.
+    fn replicas_for_rate(&self, rate: f64, profile: &RequestProfile) -> f64 {
+        if profile.output_tokens > 0.0 { rate * profile.output_tokens / self.tokens_per_second / self.target_utilization } else { self.replicas_for_running() }
     }
 
-    /// Workers for what runs.
-    fn held(&self) -> f64 {
-        let by_kv = if self.kv_use > KV_MAX { self.kv_use / KV_MAX * self.there } else { 0.0 };
-        (self.running / self.batch / self.use_max).max(by_kv)
+    fn replicas_for_running(&self) -> f64 {
+        let by_kv = if self.kv_utilization > MAX_KV_UTILIZATION { self.kv_utilization / MAX_KV_UTILIZATION * self.num_workers } else { 0.0 };
+        (self.running / self.batch_size / self.target_utilization).max(by_kv)
     }
 }
 
-/// Milliseconds of a worker for a prompt token: its own, and its part of the steps, which are full where there is much to do.
-fn prompt_token_ms(sound: &[&WorkerSeen], rates: Rates) -> f64 {
-    let sum: f64 = sound.iter().map(|worker| f64::from(worker.step_tokens.max(1))).sum();
-    let step_tokens = (sum / sound.len().max(1) as f64).max(1.0);
+/// Returns the prefill time per token, with step overhead amortized over a full batch.
+fn prompt_token_ms(healthy: &[&WorkerObservation], rates: StepRates) -> f64 {
+    let sum: f64 = healthy.iter().map(|worker| f64::from(worker.max_num_batched_tokens.max(1))).sum();
+    let step_tokens = (sum / healthy.len().max(1) as f64).max(1.0);
     rates.prefill_ms_per_token + rates.step_ms / step_tokens
 }
 
-/// The mean of what workers have learned; the prior while none has.
-fn mean_rates(sound: &[&WorkerSeen]) -> Rates {
-    let known: Vec<Rates> = sound.iter().filter_map(|worker| worker.rates).filter(is_sane).collect();
-    if known.is_empty() {
-        return Rates::default();
+/// Averages the workers' measured step costs, or returns the defaults if there are none.
+fn mean_rates(healthy: &[&WorkerObservation]) -> StepRates {
+    let measured: Vec<StepRates> = healthy.iter().filter_map(|worker| worker.rates).filter(is_valid).collect();
+    if measured.is_empty() {
+        return StepRates::default();
     }
-    let mean = |of: fn(&Rates) -> f64| known.iter().map(of).sum::<f64>() / known.len() as f64;
-    Rates {
+    let mean = |field: fn(&StepRates) -> f64| measured.iter().map(field).sum::<f64>() / measured.len() as f64;
+    StepRates {
         prefill_ms_per_token: mean(|rates| rates.prefill_ms_per_token),
         decode_ms_per_sequence: mean(|rates| rates.decode_ms_per_sequence),
         step_ms: mean(|rates| rates.step_ms),
     }
 }
 
-fn is_sane(rates: &Rates) -> bool {
-    let Rates { prefill_ms_per_token, decode_ms_per_sequence, step_ms } = *rates;
+fn is_valid(rates: &StepRates) -> bool {
+    let StepRates { prefill_ms_per_token, decode_ms_per_sequence, step_ms } = *rates;
     [prefill_ms_per_token, decode_ms_per_sequence, step_ms].iter().all(|ms| ms.is_finite() && *ms >= 0.0)
 }

@@ -1,4 +1,4 @@
-//! Programs that start and stop workers: what they get, and what is made of how they end.
+//! Tests of the scaling hook's input format and exit handling.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -6,40 +6,39 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use crate::planner::scaling_hook::Hook;
-use crate::planner::scaling_hook::Order;
-use crate::planner::policy::Action;
-use crate::planner::policy::Decision;
-use crate::planner::policy::Fleet;
+use crate::planner::scaling_hook::ScalingHook;
+use crate::planner::scaling_hook::ScaleRequest;
+use crate::planner::policy::ScalingAction;
+use crate::planner::policy::ScalingDecision;
+use crate::planner::policy::ReplicaCounts;
 use crate::planner::policy::Observation;
-use starling_router::stats::traffic::Seen;
-use crate::planner::policy::WorkerSeen;
-use starling_protocol::disagg::Role;
+use starling_router::stats::traffic::TrafficCounters;
+use crate::planner::policy::WorkerObservation;
+use starling_protocol::disagg::WorkerRole;
 
-/// A script in a folder.
-fn script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
+fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
     let path = dir.path().join("hook");
     std::fs::write(&path, format!("#!/bin/sh\n{body}\n")).expect("written");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("executable");
     path
 }
 
-async fn run(body: &str, limit: Duration) -> Result<(), String> {
+async fn run(body: &str, time_limit: Duration) -> Result<(), String> {
     let dir = tempfile::tempdir().expect("a folder");
-    Hook { path: script(&dir, body), limit }.run(Ok("{}".to_owned())).await
+    ScalingHook { path: write_script(&dir, body), time_limit }.run(Ok("{}".to_owned())).await
 }
 
-fn order() -> Order {
+fn scale_request() -> ScaleRequest {
     let node = starling_ids::NodeId::new("host-b").expect("name");
-    let worker = WorkerSeen {
+    let worker = WorkerObservation {
         id: WorkerId { node: node.clone(), index: 0 },
         incarnation: starling_ids::Incarnation(1),
-        role: Role::Decode,
-        sound: true,
+        role: WorkerRole::Decode,
+        healthy: true,
         removable: true,
         rates: None,
-        sequences_max: 16,
-        step_tokens: 512,
+        max_num_seqs: 16,
+        max_num_batched_tokens: 512,
         blocks: 100,
         blocks_pinned: 0,
         running: 0,
@@ -48,63 +47,63 @@ fn order() -> Order {
         prefilled: 0,
         generated: 0,
     };
-    let gone = WorkerId { node, index: 1 };
-    let wanted = Fleet { both: 0, prefill: 1, decode: 1 };
+    let drained = WorkerId { node, index: 1 };
+    let desired = ReplicaCounts { both: 0, prefill: 1, decode: 1 };
     let decision =
-        Decision { action: Action::Scale { wanted, remove: vec![gone] }, reason: "because \"so\"".to_owned() };
+        ScalingDecision { action: ScalingAction::Scale { desired, remove: vec![drained] }, reason: "because \"so\"".to_owned() };
     let observation = Observation {
         window: Duration::from_secs(1),
-        seen: Seen::default(),
+        traffic: TrafficCounters::default(),
         missing: Vec::new(),
         workers: vec![worker],
-        block_tokens: 16,
+        block_size: 16,
     };
     let model = starling_ids::ModelId::new("m").expect("name");
-    Order::new(&model, &starling_ids::NodeId::new("host-a").expect("name"), &decision, &observation, 7)
+    ScaleRequest::new(&model, &starling_ids::NodeId::new("host-a").expect("name"), &decision, &observation, 7)
 }
 
 #[test]
-fn an_order_is_one_document_that_stays_as_it_is() {
+fn scale_request_json_is_stable() {
     let expected = concat!(
         r#"{"version":1,"id":"host-a-7","model":"m","leader":"host-a","reason":"because \"so\"","roles":["#,
         r#"{"role":"both","now":0,"wanted":0},{"role":"prefill","now":0,"wanted":1},"#,
         r#"{"role":"decode","now":1,"wanted":1}],"remove":["host-b/1"],"#,
         r#""workers":[{"worker":"host-b/0","role":"decode","sound":true}]}"#,
     );
-    assert_eq!(order().json().expect("json"), expected);
+    assert_eq!(scale_request().to_json().expect("json"), expected);
 }
 
 #[tokio::test]
-async fn a_hook_gets_the_document_and_nothing_else() {
+async fn hook_receives_json_on_stdin_and_no_arguments() {
     let dir = tempfile::tempdir().expect("a folder");
-    let out = dir.path().join("got");
-    let path = script(&dir, &format!("cat > {0}; echo $# >> {0}", out.display()));
-    let hook = Hook { path, limit: Duration::from_secs(20) };
-    hook.run(order().json()).await.expect("it ends well");
-    let got = std::fs::read_to_string(out).expect("written");
-    assert_eq!(got, format!("{}\n0\n", order().json().expect("json")));
+    let out = dir.path().join("received");
+    let path = write_script(&dir, &format!("cat > {0}; echo $# >> {0}", out.display()));
+    let hook = ScalingHook { path, time_limit: Duration::from_secs(20) };
+    hook.run(scale_request().to_json()).await.expect("hook succeeds");
+    let received = std::fs::read_to_string(out).expect("written");
+    assert_eq!(received, format!("{}\n0\n", scale_request().to_json().expect("json")));
 }
 
 #[tokio::test]
-async fn how_a_hook_ends_is_told_with_its_last_words() {
+async fn hook_errors_report_exit_status_and_last_stderr_line() {
     let long = Duration::from_secs(20);
-    assert_eq!(run("exit 0", long).await, Ok(()), "one that does not read knows what it does");
-    let error = run("echo first >&2; echo no room >&2; exit 3", long).await.expect_err("it failed");
-    assert!(error.contains("ended with 3") && error.ends_with("no room"), "{error}");
-    let error = run("kill -9 $$", long).await.expect_err("it failed");
+    assert_eq!(run("exit 0", long).await, Ok(()), "a hook may ignore stdin");
+    let error = run("echo first >&2; echo no capacity >&2; exit 3", long).await.expect_err("nonzero exit");
+    assert!(error.contains("exited with code 3") && error.ends_with("no capacity"), "{error}");
+    let error = run("kill -9 $$", long).await.expect_err("hook is killed");
     assert!(error.contains("signal"), "{error}");
-    let error = run("exec sleep 1000", Duration::from_millis(300)).await.expect_err("it is killed");
-    assert!(error.contains("has not ended"), "{error}");
-    let missing = Hook { path: "/nowhere/hook".into(), limit: long };
-    assert!(missing.run(Ok(String::new())).await.expect_err("it is not there").contains("does not start"));
+    let error = run("exec sleep 1000", Duration::from_millis(300)).await.expect_err("hook times out");
+    assert!(error.contains("timed out"), "{error}");
+    let missing = ScalingHook { path: "/nowhere/hook".into(), time_limit: long };
+    assert!(missing.run(Ok(String::new())).await.expect_err("missing executable").contains("failed to start"));
 }
 
 #[tokio::test]
-async fn what_a_hook_leaves_running_holds_nobody_up() {
+async fn background_child_does_not_block_hook_completion() {
     let dir = tempfile::tempdir().expect("a folder");
     let id = dir.path().join("id");
-    let path = script(&dir, &format!("sleep 1000 & echo $! > {}; exit 0", id.display()));
-    let hook = Hook { path, limit: Duration::from_secs(20) };
+    let path = write_script(&dir, &format!("sleep 1000 & echo $! > {}; exit 0", id.display()));
+    let hook = ScalingHook { path, time_limit: Duration::from_secs(20) };
     assert_eq!(hook.run(Ok("{}".to_owned())).await, Ok(()));
     let id = std::fs::read_to_string(id).expect("written");
     std::process::Command::new("kill").arg(id.trim()).status().expect("ended");

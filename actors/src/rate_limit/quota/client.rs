@@ -1,42 +1,39 @@
-//! A client's side of a budget: what it has leased, what it owes, when it asks.
-//!
-//! Called by the client before and after each request of a tenant with a budget. Pure. Bounds: [`TENANTS_MAX`] tenants;
-//! the one used longest ago makes way, with what it had leased.
+//! Client side of the quota protocol: per-tenant balances, debt and lease sizing.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::Bucket;
-use super::LEASE;
-use super::Lease;
-use super::LeaseAsk;
-use super::OVERDRAFT_S;
-use super::burst;
-use starling_protocol::rate_limit::Standing;
+use super::TokenBucket;
+use super::LEASE_TTL;
+use super::QuotaLease;
+use super::LeaseRequest;
+use super::OVERDRAFT_SECS;
+use super::burst_capacity;
+use starling_protocol::rate_limit::RateLimitStatus;
 
-/// Tenants remembered.
-pub const TENANTS_MAX: usize = 16_384;
+/// Maximum tenants tracked. The least recently used is evicted and forfeits its lease.
+pub const MAX_TENANTS: usize = 16_384;
 
-/// A lease used up sooner than this was too small.
-const BUSY: Duration = Duration::from_secs(1);
+/// The lease size doubles if a lease is exhausted sooner than this.
+const TARGET_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answer tokens assumed before one has ended, and the weight of one that has.
-const ANSWER_PRIOR: f64 = 128.0;
-const ANSWER_PACE: f64 = 0.05;
+/// Output length assumed until a request completes.
+const INITIAL_OUTPUT_ESTIMATE: f64 = 128.0;
+const OUTPUT_EWMA_ALPHA: f64 = 0.05;
 
-/// Whether a request may go on.
+/// The result of trying to charge a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Spend {
-    /// It is paid for.
-    Paid,
-    /// The lease is used up: ask the owner, then try again.
-    Ask {
-        /// Tokens that the tenant owes here; more than these are needed before anything is let in.
-        owed: u64,
-        /// Tokens wanted, these among them.
-        want: u64,
+pub enum ChargeOutcome {
+    /// The request was charged and may proceed.
+    Charged,
+    /// The lease is exhausted. The caller must renew it and retry.
+    NeedsLease {
+        /// Tokens to repay before another request is admitted.
+        debt: u64,
+        /// Tokens to request, including `debt`.
+        requested: u64,
     },
-    /// The budget is used up; some of it is there again after this.
+    /// The quota is exhausted. The caller may retry after this delay.
     Denied(Duration),
 }
 
@@ -51,26 +48,27 @@ pub struct OutputLimit {
 
 #[derive(Debug)]
 struct Account {
-    /// Tokens leased and not spent; below zero what is owed.
+    /// Unspent leased tokens; negative when in debt.
     balance: i64,
     /// The part of the debt that running requests generated beyond their reservations.
     overdraft: u64,
     /// When tokens were last charged.
     charged_at: Duration,
-    until: Duration,
+    expires_at: Duration,
     denied_until: Duration,
     /// The rate limit that `denied_until` was computed for.
     per_minute: u64,
-    /// When the last lease was asked for, and what it brought.
-    asked: Option<(Duration, u64)>,
-    /// Tokens charged since then, for the size of the next.
+    /// Request time and size of the last lease.
+    last_lease: Option<(Duration, u64)>,
+    /// Tokens charged since the last lease.
     spent: u64,
-    /// What it grants itself while no owner answers; kept, so that an owner that comes and goes fills it no faster.
-    own: Option<Bucket>,
-    answer: f64,
-    used: Duration,
-    /// What the owner could still grant, and when that was so.
-    left: Option<(Duration, u64)>,
+    /// Used while the server is unreachable. Kept across outages so a flapping server cannot refill
+    /// it.
+    fallback_bucket: Option<TokenBucket>,
+    mean_output_tokens: f64,
+    last_used: Duration,
+    /// Time and value of the server's last reported bucket level.
+    server_remaining: Option<(Duration, u64)>,
 }
 
 impl Account {
@@ -80,7 +78,7 @@ impl Account {
 
     /// Discards the unused tokens of an expired lease.
     fn expire(&mut self, now: Duration) {
-        if now >= self.until {
+        if now >= self.expires_at {
             self.balance = self.balance.min(0);
         }
     }
@@ -91,25 +89,26 @@ impl Account {
         self.charged_at = now;
     }
 
-    /// What the next lease should bring: as much as was spent of the last one, twice that when it was used up at once. So a
-    /// busy client asks about once in [`BUSY`], and an idle one holds little that others could spend.
-    fn next_size(&self, now: Duration) -> u64 {
-        match self.asked {
-            Some((asked, tokens)) if now.saturating_sub(asked) < BUSY => tokens.saturating_mul(2).max(self.spent),
-            Some(_) if now < self.until => self.spent,
+    /// Sizes the next lease from recent usage, so a busy client renews about once per
+    /// [`TARGET_RENEWAL_INTERVAL`] and an idle one holds few tokens.
+    fn next_lease_size(&self, now: Duration) -> u64 {
+        match self.last_lease {
+            Some((requested_at, tokens)) if now.saturating_sub(requested_at) < TARGET_RENEWAL_INTERVAL => tokens.saturating_mul(2).max(self.spent),
+            Some(_) if now < self.expires_at => self.spent,
             _ => 0,
         }
     }
 }
 
-/// See the module.
+/// One gateway's leased quota for all tenants.
 #[derive(Debug, Default)]
-pub struct Lessee {
+pub struct QuotaClient {
     accounts: HashMap<String, Account>,
 }
 
-impl Lessee {
-    /// Records the tenant's current rate limit. A change ends the backoff computed for the previous one.
+impl QuotaClient {
+    /// Records the tenant's current rate limit. A change ends the backoff computed for the previous
+    /// one.
     pub fn set_limit(&mut self, tenant: &str, per_minute: u64, now: Duration) {
         let account = self.account(tenant, now);
         if std::mem::replace(&mut account.per_minute, per_minute) != per_minute {
@@ -117,82 +116,83 @@ impl Lessee {
         }
     }
 
-    /// Pays for one request of so many tokens, or says what to do.
-    pub fn spend(&mut self, tenant: &str, tokens: u64, now: Duration) -> Spend {
+    /// Charges `tokens` if the tenant's balance is positive.
+    pub fn try_charge(&mut self, tenant: &str, tokens: u64, now: Duration) -> ChargeOutcome {
         let account = self.account(tenant, now);
         account.expire(now);
         if account.balance > 0 {
             account.charge(tokens, now);
-            return Spend::Paid;
+            return ChargeOutcome::Charged;
         }
         if now < account.denied_until {
-            return Spend::Denied(account.denied_until - now);
+            return ChargeOutcome::Denied(account.denied_until - now);
         }
-        let owed = account.balance.unsigned_abs();
-        let size = account.next_size(now).max(tokens).max(1);
-        Spend::Ask { owed, want: owed.saturating_add(size) }
+        let debt = account.balance.unsigned_abs();
+        let size = account.next_lease_size(now).max(tokens).max(1);
+        ChargeOutcome::NeedsLease { debt, requested: debt.saturating_add(size) }
     }
 
-    /// The owner answered an ask that was sent at `asked`.
-    pub fn leased(&mut self, tenant: &str, lease: Lease, asked: Duration) {
-        let account = self.account(tenant, asked);
-        account.expire(asked);
+    /// Credits a granted lease, and backs off if the balance is still not positive.
+    pub fn apply_lease(&mut self, tenant: &str, lease: QuotaLease, requested_at: Duration) {
+        let account = self.account(tenant, requested_at);
+        account.expire(requested_at);
         account.overdraft = account.overdraft.saturating_sub(lease.tokens);
         account.balance = account.balance.saturating_add_unsigned(lease.tokens);
-        account.left = Some((asked, lease.left));
-        // Counted from the question: the owner took the tokens out after it.
-        account.until = asked + LEASE;
-        (account.asked, account.spent) = (Some((asked, lease.tokens)), 0);
+        account.server_remaining = Some((requested_at, lease.remaining));
+        // Measuring from the request is conservative, because the server deducted the tokens later.
+        account.expires_at = requested_at + LEASE_TTL;
+        (account.last_lease, account.spent) = (Some((requested_at, lease.tokens)), 0);
         if account.balance <= 0 {
             let retry_ms = lease.retry_after_ms.clamp(100, 60_000);
-            account.denied_until = asked + Duration::from_millis(retry_ms);
+            account.denied_until = requested_at + Duration::from_millis(retry_ms);
         }
     }
 
-    /// Nobody answered: this client's part of the budget, one of so many gateways', is its own to grant.
-    pub fn alone(&mut self, tenant: &str, per_minute: u64, gateways: usize, now: Duration) {
-        let part = per_minute as f64 / gateways.max(1) as f64;
+    /// Grants a lease from this gateway's equal share of the rate when the server is unreachable.
+    pub fn grant_local_share(&mut self, tenant: &str, per_minute: u64, gateways: usize, now: Duration) {
+        let share = per_minute as f64 / gateways.max(1) as f64;
         let account = self.account(tenant, now);
-        let bucket = account.own.get_or_insert_with(|| Bucket::new(part, now));
-        let overflow = bucket.fill(part, now).min(now.saturating_sub(account.charged_at).as_secs_f64() * part / 60.0);
-        let whole = bucket.level.floor().max(0.0) as u64;
-        bucket.take(whole);
-        let tokens = whole + account.debt().min(overflow as u64);
-        self.leased(tenant, Lease { tokens, retry_after_ms: 1_000, left: 0 }, now);
+        let bucket = account.fallback_bucket.get_or_insert_with(|| TokenBucket::new(share, now));
+        let overflow = bucket.refill(share, now).min(now.saturating_sub(account.charged_at).as_secs_f64() * share / 60.0);
+        let available = bucket.level.floor().max(0.0) as u64;
+        bucket.try_take(available);
+        let tokens = available + account.debt().min(overflow as u64);
+        self.apply_lease(tenant, QuotaLease { tokens, retry_after_ms: 1_000, remaining: 0 }, now);
     }
 
-    /// How a tenant's budget of so many tokens per minute stands.
+    /// Estimates the tenant's remaining quota and the time until it is fully refilled.
     #[must_use]
-    pub fn standing(&self, tenant: &str, per_minute: u64, now: Duration) -> Standing {
+    pub fn status(&self, tenant: &str, per_minute: u64, now: Duration) -> RateLimitStatus {
         let rate = per_minute as f64;
-        let most = burst(rate);
+        let capacity = burst_capacity(rate);
         let account = self.accounts.get(tenant);
-        let there = account.map_or(most, |account| {
-            // Below 2^52, so exact.
-            let own = if now < account.until { account.balance } else { account.balance.min(0) } as f64;
-            let owner = account.left.map_or(most, |(at, left)| {
-                (left as f64 + now.saturating_sub(at).as_secs_f64() * rate / 60.0).min(most)
+        let available = account.map_or(capacity, |account| {
+            // The balance is under 2^52, so the cast is exact.
+            let local_balance = if now < account.expires_at { account.balance } else { account.balance.min(0) } as f64;
+            let server_balance = account.server_remaining.map_or(capacity, |(at, server_remaining)| {
+                (server_remaining as f64 + now.saturating_sub(at).as_secs_f64() * rate / 60.0).min(capacity)
             });
-            own + owner
+            local_balance + server_balance
         });
         let denied = account.is_some_and(|account| account.balance <= 0 && now < account.denied_until);
-        let remaining = if denied { 0.0 } else { there.clamp(0.0, most) };
-        let reset = Duration::from_secs_f64(((most - there).max(0.0) * 60.0 / rate.max(1.0)).min(86_400.0));
-        Standing { limit: per_minute, remaining: remaining.floor() as u64, reset }
+        let remaining = if denied { 0.0 } else { available.clamp(0.0, capacity) };
+        let reset = Duration::from_secs_f64(((capacity - available).max(0.0) * 60.0 / rate.max(1.0)).min(86_400.0));
+        RateLimitStatus { limit: per_minute, remaining: remaining.floor() as u64, reset }
     }
 
-    /// How many tokens an answer of at most so many usually has.
-    pub fn answer_expected(&mut self, tenant: &str, tokens_max: u64, now: Duration) -> u64 {
-        (self.account(tenant, now).answer.ceil() as u64).min(tokens_max)
+    /// Returns the EWMA of the tenant's output length, capped at `max_tokens`.
+    pub fn expected_output_tokens(&mut self, tenant: &str, max_tokens: u64, now: Duration) -> u64 {
+        (self.account(tenant, now).mean_output_tokens.ceil() as u64).min(max_tokens)
     }
 
-    /// Output tokens to reserve for one choice at admission: its limit, or an estimate if that is open-ended or more
-    /// than a minute's budget. The estimate is capped so that eight requests fit a burst.
+    /// Output tokens to reserve for one choice at admission: its limit, or an estimate if that is
+    /// open-ended or more than a minute's budget. The estimate is capped so that eight requests fit
+    /// a burst.
     pub fn reservation(&mut self, tenant: &str, per_minute: u64, limit: OutputLimit, now: Duration) -> u64 {
         if !limit.fills_context && limit.tokens <= per_minute {
             return limit.tokens;
         }
-        self.answer_expected(tenant, limit.tokens, now).min((burst(per_minute as f64) / 8.0).ceil() as u64)
+        self.expected_output_tokens(tenant, limit.tokens, now).min((burst_capacity(per_minute as f64) / 8.0).ceil() as u64)
     }
 
     /// Charges output that a running request generated beyond its reservation.
@@ -203,36 +203,38 @@ impl Lessee {
         account.overdraft = account.overdraft.saturating_add(tokens).min(account.debt());
     }
 
-    /// Whether running requests have exhausted the overdraft; `share` is this gateway's part of the tokens per minute.
+    /// Whether running requests have exhausted the overdraft; `share` is this gateway's part of the
+    /// tokens per minute.
     #[must_use]
     pub fn is_overdrawn(&self, tenant: &str, share: u64) -> bool {
-        self.accounts.get(tenant).is_some_and(|account| account.overdraft as f64 > share as f64 * OVERDRAFT_S / 60.0)
+        self.accounts.get(tenant).is_some_and(|account| account.overdraft as f64 > share as f64 * OVERDRAFT_SECS / 60.0)
     }
 
     /// Whether to repay the overdraft now: once a second, and before truncating a response.
     #[must_use]
     pub fn is_renewal_due(&self, tenant: &str, share: u64, now: Duration) -> bool {
         let Some(account) = self.accounts.get(tenant).filter(|account| account.overdraft > 0) else { return false };
-        account.asked.is_none_or(|(at, _)| at + BUSY <= now) || self.is_overdrawn(tenant, share)
+        account.last_lease.is_none_or(|(at, _)| at + TARGET_RENEWAL_INTERVAL <= now) || self.is_overdrawn(tenant, share)
     }
 
     /// A lease request that repays the debt and leaves a positive balance.
-    pub fn lease_request(&mut self, tenant: &str, per_minute: u64, now: Duration) -> LeaseAsk {
+    pub fn lease_request(&mut self, tenant: &str, per_minute: u64, now: Duration) -> LeaseRequest {
         let account = self.account(tenant, now);
-        let owed = account.debt();
+        let debt = account.debt();
         let debt_age = now.saturating_sub(account.charged_at);
-        LeaseAsk { tenant: tenant.to_owned(), per_minute, want: owed.saturating_add(1), owed, debt_age }
+        LeaseRequest { tenant: tenant.to_owned(), per_minute, requested: debt.saturating_add(1), debt, debt_age }
     }
 
-    /// A request that paid for `expected` answer tokens ended with `real` ones.
-    pub fn settle(&mut self, tenant: &str, expected: u64, real: u64, now: Duration) {
+    /// Reconciles a finished request's reserved and actual output tokens and updates the EWMA.
+    pub fn settle(&mut self, tenant: &str, reserved: u64, actual: u64, now: Duration) {
         let account = self.account(tenant, now);
-        account.answer += (real as f64 - account.answer) * ANSWER_PACE;
-        account.balance = account.balance.saturating_sub_unsigned(real.saturating_sub(expected));
-        self.refund(tenant, expected.saturating_sub(real), now);
+        account.mean_output_tokens += (actual as f64 - account.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
+        account.balance = account.balance.saturating_sub_unsigned(actual.saturating_sub(reserved));
+        self.refund(tenant, reserved.saturating_sub(actual), now);
     }
 
-    /// Returns unused tokens. They stay valid for a lease period, even if the request outlived its own lease.
+    /// Returns unused tokens. They stay valid for a lease period, even if the request outlived its
+    /// own lease.
     pub fn refund(&mut self, tenant: &str, tokens: u64, now: Duration) {
         if tokens == 0 {
             return;
@@ -242,13 +244,13 @@ impl Lessee {
         account.balance = account.balance.saturating_add_unsigned(tokens);
         account.overdraft = account.overdraft.min(account.debt());
         account.spent = account.spent.saturating_sub(tokens);
-        account.until = now + LEASE;
+        account.expires_at = now + LEASE_TTL;
         account.denied_until = Duration::ZERO;
     }
 
     fn account(&mut self, tenant: &str, now: Duration) -> &mut Account {
-        if !self.accounts.contains_key(tenant) && self.accounts.len() >= TENANTS_MAX {
-            let oldest = self.accounts.iter().min_by_key(|(_, account)| account.used).map(|(name, _)| name.clone());
+        if !self.accounts.contains_key(tenant) && self.accounts.len() >= MAX_TENANTS {
+            let oldest = self.accounts.iter().min_by_key(|(_, account)| account.last_used).map(|(name, _)| name.clone());
             if let Some(oldest) = oldest {
                 self.accounts.remove(&oldest);
             }
@@ -257,18 +259,18 @@ impl Lessee {
             balance: 0,
             overdraft: 0,
             charged_at: now,
-            until: Duration::ZERO,
+            expires_at: Duration::ZERO,
             denied_until: Duration::ZERO,
             per_minute: 0,
-            asked: None,
+            last_lease: None,
             spent: 0,
-            own: None,
-            answer: ANSWER_PRIOR,
-            used: now,
-            left: None,
+            fallback_bucket: None,
+            mean_output_tokens: INITIAL_OUTPUT_ESTIMATE,
+            last_used: now,
+            server_remaining: None,
         };
         let account = self.accounts.entry(tenant.to_owned()).or_insert_with(fresh);
-        account.used = account.used.max(now);
+        account.last_used = account.last_used.max(now);
         account
     }
 }

@@ -1,23 +1,26 @@
-//! Tokens per minute of a tenant, over the whole cluster: one owner grants leases, clients spend them.
+//! Distributed token bucket: one server per tenant grants leases that clients spend locally.
 //!
-//! Every tenant has an owner among the router nodes, by rendezvous. It keeps a bucket that fills at the tenant's rate up to
-//! [`BURST_S`] seconds of it, and takes out what it grants before it grants it. A client spends its lease without asking
-//! anybody and asks again when it is used up; what is left when the lease ends is void. A request is let in while the
-//! balance is above zero and may take it below: the debt is paid by the next lease.
+//! Rendezvous hashing assigns each tenant to a router node, whose bucket holds up to [`BURST_SECS`]
+//! seconds of the tenant's rate. Tokens are deducted when leased and expire with the lease. A
+//! client admits requests while its balance is positive. The balance may go negative, and the next
+//! lease repays the debt.
 //!
-//! The bound: in any `T` seconds the requests let in cost at most
-//! `s * rate * (T + LEASE) + k * burst + n * (m + 1)` tokens, with
-//! `s` the owners at one time: 1, one more for each further side of a partition, one more while clients reach none;
-//! `k` the owners' lives in that time and the lease before: one more for each owner that dies, moves or is restarted;
-//! `n` the clients' lives and `m` the largest single request. Clients without an owner share the rate evenly among the
-//! gateways that they see, and are together one owner more. Clocks need not agree; one that runs fast adds by as much to the
-//! rate.
+//! In any `T` seconds, admitted requests cost at most `s * rate * (T + LEASE_TTL) + k * burst + n *
+//! (m + 1)` tokens, where:
 //!
-//! Admission charges the prompt and reserves `max_tokens`; the unused part is refunded. A request without a usable
-//! `max_tokens` reserves an estimate and pays for further output as it is generated. That output may overdraw the bound
-//! by [`OVERDRAFT_S`] seconds of the rate, shared among the gateways, before responses are truncated.
+//! - `s` is the number of concurrent servers, one per network partition. Clients that reach no
+//!   server divide the rate evenly among the visible gateways and together count as one more.
+//! - `k` is the number of server instances in that window and the preceding lease period. Each
+//!   restart or ownership change adds one.
+//! - `n` is the number of client instances, including restarts.
+//! - `m` is the cost of the largest request.
 //!
-//! Called by the client ([`client`]) and by router nodes ([`server`]). Pure: time is an argument.
+//! Clocks need not be synchronized. A fast clock raises the rate proportionally.
+//!
+//! Admission charges the prompt and reserves `max_tokens`; the unused part is refunded. A request
+//! without a usable `max_tokens` reserves an estimate and is charged for further output as it is
+//! generated. That output may overdraw the bound by [`OVERDRAFT_SECS`] seconds of the rate, shared
+//! among the gateways, before responses are truncated.
 
 pub mod client;
 pub mod server;
@@ -33,21 +36,22 @@ use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
 /// Seconds of a tenant's rate that may be spent at once.
-pub const BURST_S: f64 = 15.0;
+pub const BURST_SECS: f64 = 15.0;
 
-/// Seconds of a tenant's rate that running requests may overdraw. With the burst, this makes one minute.
-pub const OVERDRAFT_S: f64 = 45.0;
+/// Seconds of a tenant's rate that running requests may overdraw. With the burst, this makes one
+/// minute.
+pub const OVERDRAFT_SECS: f64 = 45.0;
 
-/// How long a lease lasts.
-pub const LEASE: Duration = Duration::from_secs(10);
+/// Time after which unspent leased tokens expire.
+pub const LEASE_TTL: Duration = Duration::from_secs(10);
 
-/// Router nodes in the order in which they own a tenant's budget, by rendezvous.
+/// Ranks router nodes for `tenant` by rendezvous hashing. The first owns the quota.
 #[must_use]
-pub fn owners(tenant: &str, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+pub fn rank_owners(tenant: &str, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
     let weight = |node: &NodeId| {
         let mut hasher = XxHash3_64::with_seed(1);
         hasher.write(tenant.as_bytes());
-        // A zero byte stands in neither name, so no two pairs run together.
+        // Neither name can contain NUL, so the separator is unambiguous.
         hasher.write_u8(0);
         hasher.write(node.as_str().as_bytes());
         hasher.finish()
@@ -56,58 +60,57 @@ pub fn owners(tenant: &str, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
     nodes
 }
 
-/// What a client asks the owner.
+/// A client's request for quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseAsk {
-    /// Whose budget.
+pub struct LeaseRequest {
+    /// Tenant to charge.
     pub tenant: String,
-    /// Its size, as the client's keys say.
+    /// The tenant's limit in tokens per minute, from the client's API key configuration.
     pub per_minute: u64,
-    /// Tokens wanted.
-    pub want: u64,
-    /// Of these, tokens already spent.
+    /// Tokens requested, including `debt`.
+    pub requested: u64,
+    /// Tokens already spent beyond earlier leases.
     #[serde(default)]
-    pub owed: u64,
+    pub debt: u64,
     /// Time since the debt last grew.
     #[serde(default)]
     pub debt_age: Duration,
 }
 
-/// What the owner answers.
+/// The server's response to a [`LeaseRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    /// Tokens granted, from none to all that was wanted.
+pub struct QuotaLease {
+    /// Tokens granted, at most the number requested.
     pub tokens: u64,
-    /// When there may be more than what is owed, milliseconds; 0 when there is already.
+    /// Milliseconds until refill exceeds the remaining debt; 0 if this grant already does.
     pub retry_after_ms: u64,
-    /// Tokens that the owner could still grant at once.
+    /// Tokens left in the server's bucket.
     #[serde(default)]
-    pub left: u64,
+    pub remaining: u64,
 }
 
-/// A bucket that fills with time. Levels are in tokens.
 #[derive(Debug, Clone, Copy)]
-struct Bucket {
+struct TokenBucket {
     level: f64,
-    at: Duration,
+    refilled_at: Duration,
 }
 
-impl Bucket {
-    /// A full one.
+impl TokenBucket {
+    /// Creates a full bucket.
     fn new(per_minute: f64, now: Duration) -> Self {
-        Self { level: burst(per_minute), at: now }
+        Self { level: burst_capacity(per_minute), refilled_at: now }
     }
 
     /// Refills the bucket and returns the tokens that overflowed.
-    fn fill(&mut self, per_minute: f64, now: Duration) -> f64 {
-        let passed = now.saturating_sub(self.at).as_secs_f64();
-        self.at = self.at.max(now);
-        let level = self.level + passed * per_minute / 60.0;
-        self.level = level.min(burst(per_minute));
+    fn refill(&mut self, per_minute: f64, now: Duration) -> f64 {
+        let elapsed = now.saturating_sub(self.refilled_at).as_secs_f64();
+        self.refilled_at = self.refilled_at.max(now);
+        let level = self.level + elapsed * per_minute / 60.0;
+        self.level = level.min(burst_capacity(per_minute));
         level - self.level
     }
 
-    fn take(&mut self, tokens: u64) -> bool {
+    fn try_take(&mut self, tokens: u64) -> bool {
         let enough = self.level >= tokens as f64;
         if enough {
             self.level -= tokens as f64;
@@ -116,6 +119,6 @@ impl Bucket {
     }
 }
 
-pub(crate) fn burst(per_minute: f64) -> f64 {
-    (per_minute * BURST_S / 60.0).max(1.0)
+pub(crate) fn burst_capacity(per_minute: f64) -> f64 {
+    (per_minute * BURST_SECS / 60.0).max(1.0)
 }

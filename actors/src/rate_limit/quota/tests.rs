@@ -1,4 +1,4 @@
-//! A simulation on a virtual clock: clients with delays between them and their owner, owners that die, split or fall silent.
+//! Quota protocol tests, including a simulation with delays, restarts, partitions and message loss.
 
 use std::time::Duration;
 
@@ -6,17 +6,17 @@ use proptest::prelude::*;
 
 use starling_ids::NodeId;
 
-use super::BURST_S;
-use super::LEASE;
-use super::Lease;
-use super::LeaseAsk;
-use super::client::Lessee;
+use super::BURST_SECS;
+use super::LEASE_TTL;
+use super::QuotaLease;
+use super::LeaseRequest;
+use super::client::QuotaClient;
 use super::client::OutputLimit;
-use super::client::Spend;
-use super::server::Owner;
-use super::owners;
+use super::client::ChargeOutcome;
+use super::server::QuotaServer;
+use super::rank_owners;
 
-/// A well mixed number of two others (the finalizer of SplitMix64).
+/// Hashes two integers with the SplitMix64 finalizer.
 fn mix(seed: u64, number: u64) -> u64 {
     let mut x = seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -27,434 +27,432 @@ fn mix(seed: u64, number: u64) -> u64 {
 const TICK_MS: u64 = 20;
 const WINDOW_MS: u64 = 60_000;
 
-fn asked(per_minute: u64) -> LeaseAsk {
-    LeaseAsk { tenant: "t".to_owned(), per_minute, want: 0, owed: 0, debt_age: Duration::ZERO }
+fn lease_request(per_minute: u64) -> LeaseRequest {
+    LeaseRequest { tenant: "t".to_owned(), per_minute, requested: 0, debt: 0, debt_age: Duration::ZERO }
 }
 
 fn ms(value: u64) -> Duration {
     Duration::from_millis(value)
 }
 
-/// What the world does to a run.
 #[derive(Debug, Clone)]
-struct World {
+struct Scenario {
     seed: u64,
     clients: usize,
     per_minute: u64,
-    largest: u64,
+    max_request_tokens: u64,
     seconds: u64,
-    /// An owner dies this often, milliseconds; 0 never.
-    owner_dies_ms: u64,
-    /// Clients of odd number have an owner of their own.
-    split: bool,
-    /// Questions of a thousand that are lost, after which a client takes its own part.
+    /// Interval between server restarts; 0 disables them.
+    server_restart_ms: u64,
+    /// Odd-numbered clients use a second server.
+    partitioned: bool,
+    /// Loss rate of lease requests. A loss triggers the local fallback.
     lost_per_mille: u64,
-    /// A client dies this often and comes back without a memory, milliseconds; 0 never.
-    client_dies_ms: u64,
+    /// Interval between client restarts; 0 disables them.
+    client_restart_ms: u64,
     delay_ms: u64,
-    /// Clocks run fast or slow by up to so many in a thousand, and start anywhere.
+    /// Maximum clock drift. If nonzero, clocks also have random offsets.
     drift_per_mille: u64,
-    /// Requests also have answers, of other lengths than was expected, that end up to 20 s later.
-    answers: bool,
+    /// Requests settle up to 20 s later, with output lengths that differ from the reservation.
+    with_outputs: bool,
 }
 
-impl World {
-    /// What a clock shows: clients have the numbers from 0, owners those from 100.
-    fn clock(&self, whose: usize, now: u64) -> Duration {
-        let draw = mix(self.seed ^ 0xc10c, whose as u64);
-        let drift = (draw % (2 * self.drift_per_mille + 1)) as f64 - self.drift_per_mille as f64;
-        let started_s = if self.drift_per_mille == 0 { 0.0 } else { ((draw >> 32) % 1_000_000) as f64 };
+impl Scenario {
+    /// Returns a node's local time. Clients are numbered from 0 and servers from 100.
+    fn clock(&self, node: usize, now: u64) -> Duration {
+        let sample = mix(self.seed ^ 0xc10c, node as u64);
+        let drift = (sample % (2 * self.drift_per_mille + 1)) as f64 - self.drift_per_mille as f64;
+        let started_s = if self.drift_per_mille == 0 { 0.0 } else { ((sample >> 32) % 1_000_000) as f64 };
         Duration::from_secs_f64(started_s + now as f64 / 1e3 * (1.0 + drift / 1e3))
     }
 }
 
-/// A question on its way, or its answer.
-struct Mail {
+/// An in-flight lease request or response.
+struct Message {
     due_ms: u64,
     sent_ms: u64,
     client: usize,
-    owed: u64,
-    want: u64,
-    lease: Option<Lease>,
+    debt: u64,
+    requested: u64,
+    lease: Option<QuotaLease>,
     lost: bool,
 }
 
 #[derive(Default)]
-struct Seen {
-    /// When and how much was let in.
+struct History {
+    /// Time and cost of each admitted request.
     charges: Vec<(u64, u64)>,
-    /// When each owner's life granted something.
+    /// Grant times per server instance.
     grants: Vec<Vec<u64>>,
-    /// When a client got tokens back that it had paid, and how many.
-    credits: Vec<(u64, u64)>,
-    /// Times that a client granted to itself.
-    alone: Vec<u64>,
-    lives: usize,
+    /// Time and size of each refund.
+    refunds: Vec<(u64, u64)>,
+    /// Times of local fallback grants.
+    local_grants: Vec<u64>,
+    client_instances: usize,
 }
 
-struct Run<'a> {
-    world: &'a World,
-    clients: Vec<(Lessee, bool)>,
-    owners: [(Owner, usize); 2],
-    mail: Vec<Mail>,
-    /// Answers: when they end, whose they are in which life, what was expected and what they will have had.
-    answers: Vec<(u64, usize, usize, u64, u64)>,
-    lives: Vec<usize>,
-    seen: Seen,
-    draws: u64,
+struct Simulation<'a> {
+    scenario: &'a Scenario,
+    clients: Vec<(QuotaClient, bool)>,
+    servers: [(QuotaServer, usize); 2],
+    messages: Vec<Message>,
+    /// Completion time, client, client epoch, expected tokens and actual tokens.
+    pending_outputs: Vec<(u64, usize, usize, u64, u64)>,
+    client_epochs: Vec<usize>,
+    history: History,
+    rng_counter: u64,
 }
 
-impl Run<'_> {
-    fn draw(&mut self, below: u64) -> u64 {
-        self.draws += 1;
-        mix(self.world.seed, self.draws) % below.max(1)
+impl Simulation<'_> {
+    fn sample(&mut self, bound: u64) -> u64 {
+        self.rng_counter += 1;
+        mix(self.scenario.seed, self.rng_counter) % bound.max(1)
     }
 
-    fn ask(&mut self, client: usize, owed: u64, want: u64, now: u64) {
+    fn send_lease_request(&mut self, client: usize, debt: u64, requested: u64, now: u64) {
         self.clients[client].1 = true;
-        let lost = self.draw(1_000) < self.world.lost_per_mille;
-        let due_ms = now + 1 + self.draw(self.world.delay_ms);
-        self.mail.push(Mail { due_ms, sent_ms: now, client, owed, want, lease: None, lost });
+        let lost = self.sample(1_000) < self.scenario.lost_per_mille;
+        let due_ms = now + 1 + self.sample(self.scenario.delay_ms);
+        self.messages.push(Message { due_ms, sent_ms: now, client, debt, requested, lease: None, lost });
     }
 
     fn deliver(&mut self, now: u64) {
-        let (due, rest) = std::mem::take(&mut self.mail).into_iter().partition(|mail| mail.due_ms <= now);
-        self.mail = rest;
-        for mut mail in due {
-            let (lessee, asking) = &mut self.clients[mail.client];
-            match mail.lease {
-                _ if mail.lost => {
-                    let clock = self.world.clock(mail.client, now);
-                    lessee.alone("t", self.world.per_minute, self.world.clients, clock);
-                    self.seen.alone.push(now);
-                    *asking = false;
+        let (due, rest) = std::mem::take(&mut self.messages).into_iter().partition(|message| message.due_ms <= now);
+        self.messages = rest;
+        for mut message in due {
+            let (quota, renewing) = &mut self.clients[message.client];
+            match message.lease {
+                _ if message.lost => {
+                    let clock = self.scenario.clock(message.client, now);
+                    quota.grant_local_share("t", self.scenario.per_minute, self.scenario.clients, clock);
+                    self.history.local_grants.push(now);
+                    *renewing = false;
                 }
                 Some(lease) => {
-                    lessee.leased("t", lease, self.world.clock(mail.client, mail.sent_ms));
-                    *asking = false;
+                    quota.apply_lease("t", lease, self.scenario.clock(message.client, message.sent_ms));
+                    *renewing = false;
                 }
                 None => {
-                    let at = usize::from(self.world.split && mail.client % 2 == 1);
-                    let (owner, life) = &mut self.owners[at];
-                    let ask = LeaseAsk { want: mail.want, owed: mail.owed, ..asked(self.world.per_minute) };
-                    let lease = owner.grant(&ask, self.world.clock(100 + at, now));
+                    let index = usize::from(self.scenario.partitioned && message.client % 2 == 1);
+                    let (server, epoch) = &mut self.servers[index];
+                    let request = LeaseRequest { requested: message.requested, debt: message.debt, ..lease_request(self.scenario.per_minute) };
+                    let lease = server.grant(&request, self.scenario.clock(100 + index, now));
                     if lease.tokens > 0 {
-                        self.seen.grants[*life].push(now);
+                        self.history.grants[*epoch].push(now);
                     }
-                    mail.lease = Some(lease);
-                    mail.due_ms = now + 1 + self.draw(self.world.delay_ms);
-                    self.mail.push(mail);
+                    message.lease = Some(lease);
+                    message.due_ms = now + 1 + self.sample(self.scenario.delay_ms);
+                    self.messages.push(message);
                 }
             }
         }
     }
 
-    fn deaths(&mut self, now: u64) {
+    fn inject_restarts(&mut self, now: u64) {
         let every = |period: u64| period > 0 && now > 0 && now.is_multiple_of(period);
-        if every(self.world.owner_dies_ms / TICK_MS * TICK_MS) {
-            let at = self.draw(2) as usize;
-            self.owners[at] = (Owner::default(), self.seen.grants.len());
-            self.seen.grants.push(Vec::new());
+        if every(self.scenario.server_restart_ms / TICK_MS * TICK_MS) {
+            let index = self.sample(2) as usize;
+            self.servers[index] = (QuotaServer::default(), self.history.grants.len());
+            self.history.grants.push(Vec::new());
         }
-        if every(self.world.client_dies_ms / TICK_MS * TICK_MS) {
-            let client = self.draw(self.world.clients as u64) as usize;
-            // What is on its way to the dead is read by nobody.
-            self.mail.retain(|mail| mail.client != client);
-            self.clients[client] = (Lessee::default(), false);
-            self.seen.lives += 1;
-            self.lives[client] += 1;
+        if every(self.scenario.client_restart_ms / TICK_MS * TICK_MS) {
+            let client = self.sample(self.scenario.clients as u64) as usize;
+            // A restart drops the client's in-flight messages.
+            self.messages.retain(|message| message.client != client);
+            self.clients[client] = (QuotaClient::default(), false);
+            self.history.client_instances += 1;
+            self.client_epochs[client] += 1;
         }
     }
 
-    fn end_answers(&mut self, now: u64) {
-        let (ended, rest) = std::mem::take(&mut self.answers).into_iter().partition(|(end, ..)| *end <= now);
-        self.answers = rest;
-        for (_, client, life, expected, real) in ended {
-            // The answers of a client that died are settled by nobody.
-            if self.lives[client] == life {
-                self.clients[client].0.settle("t", expected, real, self.world.clock(client, now));
-                self.seen.credits.push((now, expected.saturating_sub(real)));
+    fn settle_outputs(&mut self, now: u64) {
+        let (ended, rest) = std::mem::take(&mut self.pending_outputs).into_iter().partition(|(end, ..)| *end <= now);
+        self.pending_outputs = rest;
+        for (_, client, epoch, expected, actual) in ended {
+            // Requests from before a restart are never settled.
+            if self.client_epochs[client] == epoch {
+                self.clients[client].0.settle("t", expected, actual, self.scenario.clock(client, now));
+                self.history.refunds.push((now, expected.saturating_sub(actual)));
             }
         }
     }
 
     fn request(&mut self, client: usize, now: u64) {
-        let clock = self.world.clock(client, now);
-        let mut tokens = 1 + self.draw(self.world.largest);
+        let clock = self.scenario.clock(client, now);
+        let mut tokens = 1 + self.sample(self.scenario.max_request_tokens);
         let mut expected = 0;
-        if self.world.answers {
-            expected = self.clients[client].0.answer_expected("t", self.world.largest, clock).min(tokens);
+        if self.scenario.with_outputs {
+            expected = self.clients[client].0.expected_output_tokens("t", self.scenario.max_request_tokens, clock).min(tokens);
             tokens = tokens.max(expected);
         }
-        match self.clients[client].0.spend("t", tokens, clock) {
-            Spend::Paid => {
-                self.seen.charges.push((now, tokens));
-                if self.world.answers {
-                    let (end, real) = (now + self.draw(20_000), self.draw(2 * expected + 1));
-                    self.answers.push((end, client, self.lives[client], expected, real));
+        match self.clients[client].0.try_charge("t", tokens, clock) {
+            ChargeOutcome::Charged => {
+                self.history.charges.push((now, tokens));
+                if self.scenario.with_outputs {
+                    let (end, actual) = (now + self.sample(20_000), self.sample(2 * expected + 1));
+                    self.pending_outputs.push((end, client, self.client_epochs[client], expected, actual));
                 }
             }
-            Spend::Ask { owed, want } if !self.clients[client].1 => self.ask(client, owed, want, now),
-            Spend::Ask { .. } | Spend::Denied(_) => {}
+            ChargeOutcome::NeedsLease { debt, requested } if !self.clients[client].1 => self.send_lease_request(client, debt, requested, now),
+            ChargeOutcome::NeedsLease { .. } | ChargeOutcome::Denied(_) => {}
         }
     }
 }
 
-fn run(world: &World) -> Seen {
-    let seen = Seen { grants: vec![Vec::new(), Vec::new()], lives: world.clients, ..Seen::default() };
-    let clients = (0..world.clients).map(|_| (Lessee::default(), false)).collect();
-    let owners = [(Owner::default(), 0), (Owner::default(), 1)];
-    let mut run = Run {
-        world,
+fn run(scenario: &Scenario) -> History {
+    let history = History { grants: vec![Vec::new(), Vec::new()], client_instances: scenario.clients, ..History::default() };
+    let clients = (0..scenario.clients).map(|_| (QuotaClient::default(), false)).collect();
+    let servers = [(QuotaServer::default(), 0), (QuotaServer::default(), 1)];
+    let mut run = Simulation {
+        scenario,
         clients,
-        owners,
-        mail: Vec::new(),
-        answers: Vec::new(),
-        lives: vec![0; world.clients],
-        seen,
-        draws: 0,
+        servers,
+        messages: Vec::new(),
+        pending_outputs: Vec::new(),
+        client_epochs: vec![0; scenario.clients],
+        history,
+        rng_counter: 0,
     };
-    for now in (0..world.seconds * 1_000).step_by(TICK_MS as usize) {
-        run.deaths(now);
+    for now in (0..scenario.seconds * 1_000).step_by(TICK_MS as usize) {
+        run.inject_restarts(now);
         run.deliver(now);
-        run.end_answers(now);
-        for client in 0..world.clients {
+        run.settle_outputs(now);
+        for client in 0..scenario.clients {
             run.request(client, now);
         }
     }
-    run.seen
+    run.history
 }
 
-/// The module's bound, for the worst minute; the largest share of it that was used.
-fn check(world: &World, seen: &Seen) -> Result<f64, TestCaseError> {
-    let rate = world.per_minute as f64 / 60.0;
+/// Checks the documented bound over one-minute windows and returns the peak fraction of it used.
+fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseError> {
+    let rate = scenario.per_minute as f64 / 60.0;
     let (mut end, mut sum, mut worst, mut next) = (0, 0u64, 0.0f64, 0);
-    for (from, tokens) in &seen.charges {
-        while end < seen.charges.len() && seen.charges[end].0 < from + WINDOW_MS {
-            sum += seen.charges[end].1;
+    for (from, tokens) in &history.charges {
+        while end < history.charges.len() && history.charges[end].0 < from + WINDOW_MS {
+            sum += history.charges[end].1;
             end += 1;
         }
         sum -= tokens;
-        // A window every fifth of a second stands for those that begin meanwhile.
+        // Check one window per 200 ms.
         if *from < next {
             continue;
         }
         next = from + 200;
-        let earliest = from.saturating_sub(LEASE.as_millis() as u64);
-        let inside = |times: &Vec<u64>| times.iter().any(|at| (earliest..from + WINDOW_MS).contains(at));
-        let lives = seen.grants.iter().filter(|times| inside(times)).count() as f64;
-        let burst = rate * BURST_S + 1.0;
-        let seconds = WINDOW_MS as f64 / 1e3 + LEASE.as_secs_f64() * (1.0 + world.drift_per_mille as f64 / 500.0);
-        let (mut at_once, mut bursts) = (if world.split { 2.0 } else { 1.0 }, lives * burst);
-        if inside(&seen.alone) {
-            at_once += 1.0;
-            // Each life of a client begins with its part anew.
-            bursts += seen.lives as f64 / world.clients as f64 * rate * BURST_S + seen.lives as f64;
+        let earliest = from.saturating_sub(LEASE_TTL.as_millis() as u64);
+        let in_window = |times: &Vec<u64>| times.iter().any(|at| (earliest..from + WINDOW_MS).contains(at));
+        let server_instances = history.grants.iter().filter(|times| in_window(times)).count() as f64;
+        let burst = rate * BURST_SECS + 1.0;
+        let seconds = WINDOW_MS as f64 / 1e3 + LEASE_TTL.as_secs_f64() * (1.0 + scenario.drift_per_mille as f64 / 500.0);
+        let (mut concurrent_servers, mut bursts) = (if scenario.partitioned { 2.0 } else { 1.0 }, server_instances * burst);
+        if in_window(&history.local_grants) {
+            concurrent_servers += 1.0;
+            // Each client instance starts with a full fallback bucket.
+            bursts += history.client_instances as f64 / scenario.clients as f64 * rate * BURST_SECS + history.client_instances as f64;
         }
-        let fast = 1.0 + world.drift_per_mille as f64 / 1e3;
-        let credits = seen.credits.iter().filter(|(at, _)| (earliest..from + WINDOW_MS).contains(at));
-        let given_back: u64 = credits.map(|(_, tokens)| tokens).sum();
-        let granted = at_once * rate * fast * seconds + bursts;
-        let bound = granted + given_back as f64 + seen.lives as f64 * (world.largest + 1) as f64;
+        let drift_factor = 1.0 + scenario.drift_per_mille as f64 / 1e3;
+        let refunds = history.refunds.iter().filter(|(at, _)| (earliest..from + WINDOW_MS).contains(at));
+        let refunded: u64 = refunds.map(|(_, tokens)| tokens).sum();
+        let granted = concurrent_servers * rate * drift_factor * seconds + bursts;
+        let bound = granted + refunded as f64 + history.client_instances as f64 * (scenario.max_request_tokens + 1) as f64;
         let sum = sum + tokens;
-        prop_assert!(sum as f64 <= bound, "{sum} tokens from {from} ms, bound {bound}, {lives} owners' lives");
+        prop_assert!(sum as f64 <= bound, "{sum} tokens from {from} ms, bound {bound}, {server_instances} server instances");
         worst = worst.max(sum as f64 / bound);
     }
     Ok(worst)
 }
 
-fn calm() -> World {
-    World {
+fn baseline_scenario() -> Scenario {
+    Scenario {
         seed: 1,
         clients: 8,
         per_minute: 60_000,
-        largest: 200,
+        max_request_tokens: 200,
         seconds: 180,
-        owner_dies_ms: 0,
-        split: false,
+        server_restart_ms: 0,
+        partitioned: false,
         lost_per_mille: 0,
-        client_dies_ms: 0,
+        client_restart_ms: 0,
         delay_ms: 40,
         drift_per_mille: 0,
-        answers: false,
+        with_outputs: false,
     }
 }
 
 #[test]
-fn eight_greedy_clients_get_the_budget_and_no_more() {
-    let world = calm();
-    let seen = run(&world);
-    let worst = check(&world, &seen).expect("within the bound");
-    let last_two: u64 = seen.charges.iter().filter(|(at, _)| *at >= 60_000).map(|(_, tokens)| tokens).sum();
-    eprintln!("two minutes of 60,000 tokens each: {last_two} let in; worst minute {worst:.2} of the bound");
-    assert!((114_000..=124_000).contains(&last_two), "{last_two} in two minutes of 60,000 each");
+fn greedy_clients_converge_to_rate_limit() {
+    let scenario = baseline_scenario();
+    let history = run(&scenario);
+    let worst = check_bound(&scenario, &history).expect("within the bound");
+    let admitted: u64 = history.charges.iter().filter(|(at, _)| *at >= 60_000).map(|(_, tokens)| tokens).sum();
+    eprintln!("admitted {admitted} tokens in two minutes at 60,000/min; peak {worst:.2} of the bound");
+    assert!((114_000..=124_000).contains(&admitted), "{admitted} in two minutes of 60,000 each");
 }
 
 #[test]
-fn without_an_owner_each_has_its_part() {
-    let world = World { lost_per_mille: 1_000, ..calm() };
-    let seen = run(&world);
-    check(&world, &seen).expect("within the bound");
-    let last_two: u64 = seen.charges.iter().filter(|(at, _)| *at >= 60_000).map(|(_, tokens)| tokens).sum();
-    assert!((90_000..=130_000).contains(&last_two), "{last_two} in two minutes of 60,000 each");
+fn clients_use_local_share_without_server() {
+    let scenario = Scenario { lost_per_mille: 1_000, ..baseline_scenario() };
+    let history = run(&scenario);
+    check_bound(&scenario, &history).expect("within the bound");
+    let admitted: u64 = history.charges.iter().filter(|(at, _)| *at >= 60_000).map(|(_, tokens)| tokens).sum();
+    assert!((90_000..=130_000).contains(&admitted), "{admitted} in two minutes of 60,000 each");
 }
 
 #[test]
-fn an_owner_that_dies_every_ten_seconds_costs_one_burst_a_life() {
-    let world = World { owner_dies_ms: 10_000, ..calm() };
-    let seen = run(&world);
-    let worst = check(&world, &seen).expect("within the bound");
-    assert!(worst > 0.5, "a bound that is never neared says little: {worst:.2}");
+fn each_server_restart_adds_at_most_one_burst() {
+    let scenario = Scenario { server_restart_ms: 10_000, ..baseline_scenario() };
+    let history = run(&scenario);
+    let worst = check_bound(&scenario, &history).expect("within the bound");
+    assert!(worst > 0.5, "bound is too loose: peak usage {worst:.2}");
 }
 
 #[test]
-fn a_tenant_has_one_owner_and_its_death_moves_no_other() {
+fn node_removal_reassigns_only_its_tenants() {
     let nodes: Vec<NodeId> = (0..5).map(|at| NodeId::new(&format!("r{at}")).expect("name")).collect();
-    let owner = |tenant: u32, nodes: &[NodeId]| owners(&format!("t{tenant}"), nodes.to_vec())[0].clone();
+    let owner_of = |tenant: u32, nodes: &[NodeId]| rank_owners(&format!("t{tenant}"), nodes.to_vec())[0].clone();
     let mut owned = [0; 5];
     for tenant in 0..500 {
-        let (all, less) = (owner(tenant, &nodes), owner(tenant, &nodes[1..]));
-        owned[nodes.iter().position(|node| *node == all).expect("one of them")] += 1;
-        assert!(all == nodes[0] || all == less);
+        let (before, after) = (owner_of(tenant, &nodes), owner_of(tenant, &nodes[1..]));
+        owned[nodes.iter().position(|node| *node == before).expect("owner is a listed node")] += 1;
+        assert!(before == nodes[0] || before == after);
     }
     assert!(owned.iter().all(|count| (60..140).contains(count)), "{owned:?}");
 }
 
 #[test]
-fn what_is_owed_is_paid_before_more_is_let_in() {
-    let (mut owner, mut lessee) = (Owner::default(), Lessee::default());
-    let mut lease = |lessee: &mut Lessee, owed, want, now| {
-        let lease = owner.grant(&LeaseAsk { owed, want, ..asked(6_000) }, now);
-        lessee.leased("t", lease, now);
+fn debt_is_repaid_before_admission() {
+    let (mut server, mut quota) = (QuotaServer::default(), QuotaClient::default());
+    let mut lease = |quota: &mut QuotaClient, debt, requested, now| {
+        let lease = server.grant(&LeaseRequest { debt, requested, ..lease_request(6_000) }, now);
+        quota.apply_lease("t", lease, now);
     };
-    assert_eq!(lessee.spend("t", 100, ms(0)), Spend::Ask { owed: 0, want: 100 });
-    lease(&mut lessee, 0, 100, ms(0));
-    assert_eq!(lessee.spend("t", 100, ms(0)), Spend::Paid);
-    // It was to be 100 tokens of prompt and answer; the answer was 2,000 longer.
-    lessee.settle("t", 50, 2_050, ms(10));
-    // The last lease was used up at once, so twice of it beside the debt.
-    let Spend::Ask { owed: 2_000, want } = lessee.spend("t", 100, ms(20)) else { panic!("it owes") };
-    assert_eq!(want, 2_200);
-    lease(&mut lessee, 2_000, want, ms(20));
-    // Half of the 1,400 that were left came; the other 1,301 take 13 seconds at 100 a second.
-    let Spend::Denied(wait) = lessee.spend("t", 100, ms(20)) else { panic!("the budget is used up") };
+    assert_eq!(quota.try_charge("t", 100, ms(0)), ChargeOutcome::NeedsLease { debt: 0, requested: 100 });
+    lease(&mut quota, 0, 100, ms(0));
+    assert_eq!(quota.try_charge("t", 100, ms(0)), ChargeOutcome::Charged);
+    // The output exceeds its reservation by 2,000 tokens.
+    quota.settle("t", 50, 2_050, ms(10));
+    // The last lease was exhausted quickly, so the client requests twice its size plus the debt.
+    let ChargeOutcome::NeedsLease { debt: 2_000, requested } = quota.try_charge("t", 100, ms(20)) else { panic!("expected a debt of 2,000 tokens") };
+    assert_eq!(requested, 2_200);
+    lease(&mut quota, 2_000, requested, ms(20));
+    // The server grants half of its 1,400 tokens. The other 1,301 take 13 s at 100 tokens/s.
+    let ChargeOutcome::Denied(wait) = quota.try_charge("t", 100, ms(20)) else { panic!("expected the quota to be exhausted") };
     assert!(wait >= Duration::from_secs(12) && wait <= Duration::from_secs(14), "{wait:?}");
 }
 
 #[test]
-fn a_lease_ends_and_what_is_left_of_it_is_void() {
-    let mut lessee = Lessee::default();
-    lessee.leased("t", Lease { tokens: 1_000, retry_after_ms: 0, left: 0 }, ms(0));
-    assert_eq!(lessee.spend("t", 10, LEASE - ms(1)), Spend::Paid);
-    assert_eq!(lessee.spend("t", 10, LEASE), Spend::Ask { owed: 0, want: 10 });
+fn unspent_tokens_expire_with_lease() {
+    let mut quota = QuotaClient::default();
+    quota.apply_lease("t", QuotaLease { tokens: 1_000, retry_after_ms: 0, remaining: 0 }, ms(0));
+    assert_eq!(quota.try_charge("t", 10, LEASE_TTL - ms(1)), ChargeOutcome::Charged);
+    assert_eq!(quota.try_charge("t", 10, LEASE_TTL), ChargeOutcome::NeedsLease { debt: 0, requested: 10 });
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Whoever dies, whatever is lost or late: no minute costs more than the bound says.
     #[test]
-    fn no_minute_is_above_the_bound(
+    fn admission_bound_holds_under_failures(
         seed: u64,
         clients in 1usize..9,
         per_minute in 600u64..120_000,
-        largest in 1u64..3_000,
-        owner_dies_ms in prop_oneof![Just(0u64), 3_000u64..40_000],
-        split: bool,
+        max_request_tokens in 1u64..3_000,
+        server_restart_ms in prop_oneof![Just(0u64), 3_000u64..40_000],
+        partitioned: bool,
         lost_per_mille in prop_oneof![Just(0u64), 0u64..400],
-        client_dies_ms in prop_oneof![Just(0u64), 20_000u64..60_000],
+        client_restart_ms in prop_oneof![Just(0u64), 20_000u64..60_000],
         delay_ms in 1u64..800,
         drift_per_mille in prop_oneof![Just(0u64), 1u64..20],
-        answers: bool,
+        with_outputs: bool,
     ) {
-        let world = World {
-            seed, clients, per_minute, largest, seconds: 100, owner_dies_ms, split, lost_per_mille, client_dies_ms, delay_ms,
-            drift_per_mille, answers,
+        let scenario = Scenario {
+            seed, clients, per_minute, max_request_tokens, seconds: 100, server_restart_ms, partitioned, lost_per_mille, client_restart_ms, delay_ms,
+            drift_per_mille, with_outputs,
         };
-        check(&world, &run(&world))?;
+        check_bound(&scenario, &run(&scenario))?;
     }
 }
 
 #[test]
-fn a_client_knows_how_its_budget_stands() {
-    let (mut lessee, mut owner) = (Lessee::default(), Owner::default());
-    let standing = |lessee: &Lessee, at| {
-        let standing = lessee.standing("t", 600, ms(at));
-        (standing.remaining, standing.reset.as_secs())
+fn status_reports_remaining_tokens_and_reset_time() {
+    let (mut quota, mut server) = (QuotaClient::default(), QuotaServer::default());
+    let status = |quota: &QuotaClient, at| {
+        let status = quota.status("t", 600, ms(at));
+        (status.remaining, status.reset.as_secs())
     };
-    // Fifteen seconds of ten tokens can be spent at once.
-    assert_eq!(standing(&lessee, 0), (150, 0));
-    assert_eq!(lessee.spend("t", 40, ms(0)), Spend::Ask { owed: 0, want: 40 });
-    let lease = owner.grant(&LeaseAsk { want: 40, ..asked(600) }, ms(0));
-    assert_eq!((lease.tokens, lease.left), (40, 110));
-    lessee.leased("t", lease, ms(0));
-    assert_eq!(standing(&lessee, 0), (150, 0), "leased is not spent");
-    assert_eq!(lessee.spend("t", 60, ms(0)), Spend::Paid);
-    assert_eq!(standing(&lessee, 0), (90, 6));
-    assert_eq!(standing(&lessee, 2_000), (110, 4));
-    // An owner that has nothing: the debt is all there is.
-    lessee.leased("t", Lease { tokens: 0, retry_after_ms: 3_000, left: 0 }, ms(2_000));
-    assert_eq!(standing(&lessee, 2_000), (0, 17));
-    assert_eq!(standing(&lessee, 60_000), (130, 2), "what is owed is still to be paid");
+    // The burst is 15 s at 10 tokens/s.
+    assert_eq!(status(&quota, 0), (150, 0));
+    assert_eq!(quota.try_charge("t", 40, ms(0)), ChargeOutcome::NeedsLease { debt: 0, requested: 40 });
+    let lease = server.grant(&LeaseRequest { requested: 40, ..lease_request(600) }, ms(0));
+    assert_eq!((lease.tokens, lease.remaining), (40, 110));
+    quota.apply_lease("t", lease, ms(0));
+    assert_eq!(status(&quota, 0), (150, 0), "unspent leased tokens count as remaining");
+    assert_eq!(quota.try_charge("t", 60, ms(0)), ChargeOutcome::Charged);
+    assert_eq!(status(&quota, 0), (90, 6));
+    assert_eq!(status(&quota, 2_000), (110, 4));
+    // With the server's bucket empty, only the debt remains.
+    quota.apply_lease("t", QuotaLease { tokens: 0, retry_after_ms: 3_000, remaining: 0 }, ms(2_000));
+    assert_eq!(status(&quota, 2_000), (0, 17));
+    assert_eq!(status(&quota, 60_000), (130, 2), "debt should still be deducted");
 }
 
-fn renew(lessee: &mut Lessee, owner: &mut Owner, now: Duration) {
-    let lease = owner.grant(&lessee.lease_request("t", 6_000, now), now);
-    lessee.leased("t", lease, now);
+fn renew(quota: &mut QuotaClient, server: &mut QuotaServer, now: Duration) {
+    let lease = server.grant(&quota.lease_request("t", 6_000, now), now);
+    quota.apply_lease("t", lease, now);
 }
 
 #[test]
 fn debt_is_repaid_while_the_tenant_is_idle() {
     for (idle_ms, admitted) in [(30_000, false), (90_000, true)] {
-        let mut lessee = Lessee::default();
-        let mut owner = Owner::default();
-        renew(&mut lessee, &mut owner, ms(0));
-        assert_eq!(lessee.spend("t", 6_000, ms(0)), Spend::Paid);
-        renew(&mut lessee, &mut owner, ms(idle_ms));
-        assert_eq!(lessee.spend("t", 1, ms(idle_ms)) == Spend::Paid, admitted);
+        let mut quota = QuotaClient::default();
+        let mut server = QuotaServer::default();
+        renew(&mut quota, &mut server, ms(0));
+        assert_eq!(quota.try_charge("t", 6_000, ms(0)), ChargeOutcome::Charged);
+        renew(&mut quota, &mut server, ms(idle_ms));
+        assert_eq!(quota.try_charge("t", 1, ms(idle_ms)) == ChargeOutcome::Charged, admitted);
     }
 }
 
 #[test]
 fn unused_reservation_is_refunded_after_its_lease_expired() {
-    let mut lessee = Lessee::default();
-    lessee.leased("t", Lease { tokens: 1_000, retry_after_ms: 0, left: 0 }, ms(0));
-    assert_eq!(lessee.spend("t", 1_000, ms(0)), Spend::Paid);
-    lessee.settle("t", 1_000, 10, LEASE * 2);
-    assert_eq!(lessee.spend("t", 900, LEASE * 2), Spend::Paid);
+    let mut quota = QuotaClient::default();
+    quota.apply_lease("t", QuotaLease { tokens: 1_000, retry_after_ms: 0, remaining: 0 }, ms(0));
+    assert_eq!(quota.try_charge("t", 1_000, ms(0)), ChargeOutcome::Charged);
+    quota.settle("t", 1_000, 10, LEASE_TTL * 2);
+    assert_eq!(quota.try_charge("t", 900, LEASE_TTL * 2), ChargeOutcome::Charged);
 }
 
 #[test]
 fn output_below_the_rate_is_never_truncated() {
-    let mut lessee = Lessee::default();
-    let mut owner = Owner::default();
+    let mut quota = QuotaClient::default();
+    let mut server = QuotaServer::default();
     for now in (0..600_000).step_by(100).map(ms) {
-        lessee.charge_output("t", 9, now);
-        if lessee.is_renewal_due("t", 6_000, now) {
-            renew(&mut lessee, &mut owner, now);
+        quota.charge_output("t", 9, now);
+        if quota.is_renewal_due("t", 6_000, now) {
+            renew(&mut quota, &mut server, now);
         }
-        assert!(!lessee.is_overdrawn("t", 6_000), "at {now:?}");
+        assert!(!quota.is_overdrawn("t", 6_000), "at {now:?}");
     }
 }
 
 #[test]
 fn requests_without_max_tokens_run_in_parallel_even_after_long_responses() {
-    let mut lessee = Lessee::default();
-    lessee.settle("t", 100_000, 100_000, ms(0));
-    lessee.leased("t", Lease { tokens: 1_500, retry_after_ms: 0, left: 0 }, ms(0));
-    let reserved = lessee.reservation("t", 6_000, OutputLimit { tokens: 4_000, fills_context: true }, ms(0));
+    let mut quota = QuotaClient::default();
+    quota.settle("t", 100_000, 100_000, ms(0));
+    quota.apply_lease("t", QuotaLease { tokens: 1_500, retry_after_ms: 0, remaining: 0 }, ms(0));
+    let reserved = quota.reservation("t", 6_000, OutputLimit { tokens: 4_000, fills_context: true }, ms(0));
     for _ in 0..8 {
-        assert_eq!(lessee.spend("t", reserved, ms(0)), Spend::Paid);
+        assert_eq!(quota.try_charge("t", reserved, ms(0)), ChargeOutcome::Charged);
     }
 }
 
 #[test]
 fn raised_limit_ends_the_backoff() {
-    let mut client = Lessee::default();
+    let mut client = QuotaClient::default();
     client.set_limit("t", 60, ms(0));
-    client.leased("t", Lease { tokens: 0, retry_after_ms: 60_000, left: 0 }, ms(0));
+    client.apply_lease("t", QuotaLease { tokens: 0, retry_after_ms: 60_000, remaining: 0 }, ms(0));
     client.set_limit("t", 60, ms(1));
-    assert!(matches!(client.spend("t", 1, ms(1)), Spend::Denied(_)));
+    assert!(matches!(client.try_charge("t", 1, ms(1)), ChargeOutcome::Denied(_)));
     client.set_limit("t", 60_000, ms(2));
-    assert!(matches!(client.spend("t", 1, ms(2)), Spend::Ask { .. }));
+    assert!(matches!(client.try_charge("t", 1, ms(2)), ChargeOutcome::NeedsLease { .. }));
 }

@@ -1,123 +1,124 @@
-//! Workers that keep failing: who is asked instead, and who tries them again.
+//! Tests of circuit breaking and retries with failing workers.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::future::FutureExt;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
 use tokio::sync::watch;
 
-use crate::test_harness::Rig;
+use crate::test_harness::TestNode;
 use crate::test_harness::TestModel;
-use crate::test_harness::all;
+use crate::test_harness::collect_frames;
 use crate::test_harness::eventually;
 use crate::test_harness::prompt;
 use crate::test_harness::spec;
 use starling_protocol::endpoints;
 
-/// A worker's door that is broken while it says so, and counts who came.
-struct Broken {
+/// Rejects and counts requests while `is_failing` is set.
+struct FailingHandler {
     inner: Arc<dyn StreamHandler>,
-    kind: FaultKind,
-    broken: watch::Receiver<bool>,
-    came: watch::Sender<u32>,
+    kind: RpcErrorKind,
+    is_failing: watch::Receiver<bool>,
+    num_failures: watch::Sender<u32>,
 }
 
-impl StreamHandler for Broken {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
-        if !*self.broken.borrow() {
+impl StreamHandler for FailingHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        if !*self.is_failing.borrow() {
             return self.inner.open(incoming);
         }
-        self.came.send_modify(|came| *came += 1);
+        self.num_failures.send_modify(|num_failures| *num_failures += 1);
         let kind = self.kind;
-        async move { incoming.acceptor.reject(Fault::new(kind, "broken for a test")) }.boxed()
+        async move { incoming.acceptor.reject(RpcError::new(kind, "injected failure")) }.boxed()
     }
 }
 
-/// Puts such a door before worker 0.
-fn break_door(rig: &Rig, kind: FaultKind) -> (watch::Sender<bool>, watch::Receiver<u32>) {
-    let (switch, broken) = watch::channel(true);
-    let (came, count) = watch::channel(0);
+/// Wraps worker 0's handler. Returns the failure switch and the failure count.
+fn inject_failures(harness: &TestNode, kind: RpcErrorKind) -> (watch::Sender<bool>, watch::Receiver<u32>) {
+    let (switch, is_failing) = watch::channel(true);
+    let (num_failures, count) = watch::channel(0);
     let endpoint = endpoints::worker_generate(0);
-    let inner = rig.mesh.endpoints().get(&endpoint).expect("a worker");
-    rig.mesh.endpoints().serve(endpoint, Arc::new(Broken { inner, kind, broken, came }));
+    let inner = harness.mesh.endpoints().get(&endpoint).expect("a worker");
+    harness.mesh.endpoints().serve(endpoint, Arc::new(FailingHandler { inner, kind, is_failing, num_failures }));
     (switch, count)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ded_08_a_worker_that_fails_cools_its_request_succeeds_elsewhere_and_it_is_tried_again() {
-    let rig = Rig::ready("breaker", TestModel::new(), 2).await;
-    let (switch, came) = break_door(&rig, FaultKind::Internal);
-    for kind in 0..60 {
-        let stream = rig.generate(spec(prompt(kind * 9, 40), 2)).await.expect("the other one serves");
-        assert_eq!(stream.worker.index, 1, "never the broken one");
-        all(stream).await.expect("an answer");
+async fn breaker_opens_on_failures_and_closes_after_recovery() {
+    let harness = TestNode::start_ready("breaker", TestModel::new(), 2).await;
+    let (switch, num_failures) = inject_failures(&harness, RpcErrorKind::Internal);
+    for seed in 0..60 {
+        let stream = harness.generate(spec(prompt(seed * 9, 40), 2)).await.expect("the healthy worker accepts");
+        assert_eq!(stream.worker.index, 1, "the failing worker must not serve");
+        collect_frames(stream).await.expect("completed");
     }
-    // It cools half a second after each fault, and after three for longer; how many that makes depends on the machine.
-    assert!((1..=30).contains(&*came.borrow()), "{} of 60 met it", *came.borrow());
-    // Three faults in a row, whose coolings have passed in between, cut it off.
-    eventually_cut_off(&rig, 1).await;
-    let receipt = decide_once(&rig).await;
-    assert!(receipt.cut_off.iter().any(|(worker, _)| worker.index == 0), "{receipt:?}");
-    switch.send(false).expect("the door listens");
-    eventually_cut_off(&rig, 0).await;
+    // The cooldown is 500 ms per failure and longer after three, so the count depends on machine
+    // speed.
+    assert!((1..=30).contains(&*num_failures.borrow()), "{} of 60 requests reached the failing worker", *num_failures.borrow());
+    // Three consecutive failures, each after the previous cooldown, open the breaker.
+    wait_for_open_breakers(&harness, 1).await;
+    let record = route_once(&harness).await;
+    assert!(record.cut_off.iter().any(|(worker, _)| worker.index == 0), "{record:?}");
+    switch.send(false).expect("the handler is alive");
+    wait_for_open_breakers(&harness, 0).await;
     let mut served = std::collections::BTreeSet::new();
-    for kind in 0..20 {
-        let stream = rig.generate(spec(prompt(kind * 9 + 5, 40), 2)).await.expect("served");
+    for seed in 0..20 {
+        let stream = harness.generate(spec(prompt(seed * 9 + 5, 40), 2)).await.expect("served");
         served.insert(stream.worker.index);
-        all(stream).await.expect("an answer");
+        collect_frames(stream).await.expect("completed");
     }
-    assert_eq!(served.len(), 2, "both are back");
-    rig.end().await;
+    assert_eq!(served.len(), 2, "both workers serve again");
+    harness.shutdown().await;
 }
 
-/// Asks until the shard says that so many workers are cut off.
-async fn eventually_cut_off(rig: &Rig, count: usize) {
-    let asked = async {
-        let mut kind = 1_000;
-        while decide_once(rig).await.cut_off.len() != count {
-            kind += 1;
-            rig.complete(spec(prompt(kind, 40), 1)).await.expect("served");
+/// Sends requests until the shard reports `count` open or half-open breakers.
+async fn wait_for_open_breakers(harness: &TestNode, count: usize) {
+    let poll = async {
+        let mut seed = 1_000;
+        while route_once(harness).await.cut_off.len() != count {
+            seed += 1;
+            harness.complete(spec(prompt(seed, 40), 1)).await.expect("served");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    crate::test_harness::within("its breaker turns", asked).await;
+    crate::test_harness::with_timeout("the breaker changes state", poll).await;
 }
 
-async fn decide_once(rig: &Rig) -> starling_protocol::decision::Receipt {
-    let call = rig.call(spec(prompt(rand::random::<u32>() % 4_000, 40), 1), Duration::from_secs(20));
+async fn route_once(harness: &TestNode) -> starling_protocol::decision::DecisionRecord {
+    let call = harness.call(spec(prompt(rand::random::<u32>() % 4_000, 40), 1), Duration::from_secs(20));
     let request = call.request;
-    all(rig.node.client().generate(call).await.expect("served")).await.expect("an answer");
-    rig.node.explain(request).await.pop().expect("a receipt")
+    collect_frames(harness.node.client().generate(call).await.expect("served")).await.expect("completed");
+    harness.node.explain(request).await.pop().expect("a decision record")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clients_fault_never_counts_against_a_worker() {
-    let rig = Rig::ready("breaker-client", TestModel::new(), 1).await;
-    let (_switch, came) = break_door(&rig, FaultKind::Invalid);
-    for kind in 0..10 {
-        rig.generate(spec(prompt(kind, 40), 2)).await.map(drop).expect_err("refused");
+async fn client_errors_do_not_open_the_breaker() {
+    let harness = TestNode::start_ready("breaker-client", TestModel::new(), 1).await;
+    let (_switch, num_failures) = inject_failures(&harness, RpcErrorKind::Invalid);
+    for seed in 0..10 {
+        harness.generate(spec(prompt(seed, 40), 2)).await.map(drop).expect_err("rejected");
     }
-    assert_eq!(*came.borrow(), 10, "none was tried twice and none was kept away");
-    drop(rig.generate(spec(Vec::new(), 2)).await);
-    _switch.send(false).expect("the door listens");
-    assert!(decide_once(&rig).await.cut_off.is_empty());
-    eventually("nothing is held", || rig.node.reservations() == 0).await;
-    rig.end().await;
+    assert_eq!(*num_failures.borrow(), 10, "each request reaches the worker exactly once");
+    drop(harness.generate(spec(Vec::new(), 2)).await);
+    _switch.send(false).expect("the handler is alive");
+    assert!(route_once(&harness).await.cut_off.is_empty());
+    eventually("all reservations are released", || harness.node.num_reservations() == 0).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_outage_is_not_multiplied_by_retries() {
-    let rig = Rig::ready("breaker-outage", TestModel::new(), 1).await;
-    let (_switch, came) = break_door(&rig, FaultKind::Internal);
-    // One worker, and it fails: there is nobody else to try, so nothing is tried twice.
-    for kind in 0..20 {
-        rig.generate(spec(prompt(kind, 40), 2)).await.map(drop).expect_err("refused");
+async fn retries_do_not_amplify_an_outage() {
+    let harness = TestNode::start_ready("breaker-outage", TestModel::new(), 1).await;
+    let (_switch, num_failures) = inject_failures(&harness, RpcErrorKind::Internal);
+    // The only worker fails, so there is no retry target.
+    for seed in 0..20 {
+        harness.generate(spec(prompt(seed, 40), 2)).await.map(drop).expect_err("rejected");
     }
-    assert!(*came.borrow() <= 20, "{}", *came.borrow());
-    rig.end().await;
+    assert!(*num_failures.borrow() <= 20, "{}", *num_failures.borrow());
+    harness.shutdown().await;
 }

@@ -11,147 +11,148 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::test_harness::Rig;
+use crate::test_harness::TestNode;
 use crate::test_harness::TestModel;
-use crate::test_harness::all;
+use crate::test_harness::collect_frames;
 use crate::test_harness::eventually;
 use crate::test_harness::prompt;
 use crate::test_harness::spec;
-use crate::test_harness::within;
+use crate::test_harness::with_timeout;
 use starling_protocol::generate::GenerateError;
 use starling_router::queue::QueueConfig;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prefix_goes_to_the_worker_that_holds_it() {
-    let model = TestModel { prefill_takes: Duration::from_micros(100), ..TestModel::slow(1) };
-    let rig = Rig::ready("shard-prefix", model, 2).await;
-    let mut holders = HashMap::new();
-    for kind in 0..6 {
-        let stream = rig.generate(spec(prompt(kind * 100, 320), 2)).await.expect("accepted");
-        holders.insert(kind, stream.worker.clone());
-        all(stream).await.expect("an answer");
+async fn request_is_routed_to_worker_with_cached_prefix() {
+    let model = TestModel { prefill_time_per_token: Duration::from_micros(100), ..TestModel::slow(1) };
+    let harness = TestNode::start_ready("shard-prefix", model, 2).await;
+    let mut prefix_owners = HashMap::new();
+    for seed in 0..6 {
+        let stream = harness.generate(spec(prompt(seed * 100, 320), 2)).await.expect("accepted");
+        prefix_owners.insert(seed, stream.worker.clone());
+        collect_frames(stream).await.expect("completed");
     }
-    eventually("all blocks indexed", || rig.node.indexed_blocks() == 6 * 20).await;
+    eventually("all blocks indexed", || harness.node.indexed_blocks() == 6 * 20).await;
     for round in 0..3 {
-        for kind in 0..6 {
-            let stream = rig.generate(spec(prompt(kind * 100, 320), 2)).await.expect("accepted");
-            assert_eq!(stream.worker, holders[&kind], "round {round}");
+        for seed in 0..6 {
+            let stream = harness.generate(spec(prompt(seed * 100, 320), 2)).await.expect("accepted");
+            assert_eq!(stream.worker, prefix_owners[&seed], "round {round}");
             assert_eq!(stream.hit_blocks, 20);
-            let frames = all(stream).await.expect("an answer");
-            assert!(frames[0].cached_tokens.expect("told") >= 304);
+            let frames = collect_frames(stream).await.expect("completed");
+            assert!(frames[0].cached_tokens.expect("reported") >= 304);
         }
     }
-    assert_eq!(holders.values().map(|worker| worker.index).collect::<std::collections::BTreeSet<_>>().len(), 2);
-    rig.end().await;
+    assert_eq!(prefix_owners.values().map(|worker| worker.index).collect::<std::collections::BTreeSet<_>>().len(), 2);
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bal_07_a_burst_is_spread_evenly() {
-    let rig = Rig::ready("shard-burst", TestModel::slow(20), 4).await;
-    // Short prompts: what a report says about queued tokens in the middle of the burst must not outweigh a sequence.
-    let calls = (0..64).map(|kind| rig.generate(spec(prompt(kind * 40, 4), 30)));
+async fn burst_is_balanced_evenly() {
+    let harness = TestNode::start_ready("shard-burst", TestModel::slow(20), 4).await;
+    // Prompts are short so that queued tokens in a mid-burst load report cannot outweigh a
+    // sequence.
+    let calls = (0..64).map(|seed| harness.generate(spec(prompt(seed * 40, 4), 30)));
     let streams: Vec<_> = join_all(calls).await.into_iter().map(|stream| stream.expect("accepted")).collect();
     let mut counts = HashMap::new();
     for stream in &streams {
         *counts.entry(stream.worker.index).or_insert(0u32) += 1;
     }
     assert!(counts.len() == 4 && counts.values().all(|count| (15..=17).contains(count)), "{counts:?}");
-    assert_eq!(rig.node.reservations(), 64);
-    for frames in join_all(streams.into_iter().map(all)).await {
-        assert_eq!(frames.expect("an answer").len(), 30);
+    assert_eq!(harness.node.num_reservations(), 64);
+    for frames in join_all(streams.into_iter().map(collect_frames)).await {
+        assert_eq!(frames.expect("completed").len(), 30);
     }
-    rig.end().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bal_03_paced_prompts_use_every_worker() {
-    let rig = Rig::ready("shard-paced", TestModel::new(), 4).await;
+async fn sequential_requests_use_every_worker() {
+    let harness = TestNode::start_ready("shard-paced", TestModel::new(), 4).await;
     let mut counts = [0u32; 4];
-    for kind in 0..200 {
-        let stream = rig.generate(spec(prompt(kind * 19, 64), 1)).await.expect("accepted");
+    for seed in 0..200 {
+        let stream = harness.generate(spec(prompt(seed * 19, 64), 1)).await.expect("accepted");
         counts[usize::from(stream.worker.index)] += 1;
-        all(stream).await.expect("an answer");
+        collect_frames(stream).await.expect("completed");
     }
     assert!(counts.iter().all(|count| (30..=70).contains(count)), "{counts:?}");
-    rig.end().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_or_indexer_that_panics_fails_no_request() {
-    let rig = Rig::ready("shard-inject", TestModel::slow(2), 2).await;
+async fn shard_or_indexer_panic_fails_no_request() {
+    let harness = TestNode::start_ready("shard-inject", TestModel::slow(2), 2).await;
     for path in ["router/shard", "router/indexer"] {
-        let running = rig.generate(spec(prompt(1, 100), 200)).await.expect("accepted");
-        assert!(rig.mesh.book().inject_panic(path).await);
-        for kind in 0..10 {
-            assert_eq!(rig.complete(spec(prompt(kind, 60), 2)).await.expect("served meanwhile").len(), 2);
+        let running = harness.generate(spec(prompt(1, 100), 200)).await.expect("accepted");
+        assert!(harness.mesh.actor_registry().inject_panic(path).await);
+        for seed in 0..10 {
+            assert_eq!(harness.complete(spec(prompt(seed, 60), 2)).await.expect("served meanwhile").len(), 2);
         }
-        assert_eq!(all(running).await.expect("not touched").len(), 200);
-        eventually("restarted", || rig.restarts(path) == 1).await;
+        assert_eq!(collect_frames(running).await.expect("unaffected").len(), 200);
+        eventually("restarted", || harness.restarts(path) == 1).await;
     }
-    eventually("both workers heard again", || rig.node.heard() == 2).await;
-    eventually("index rebuilt from inventories", || rig.node.indexed_blocks() > 0).await;
-    rig.end().await;
+    eventually("both workers resynced", || harness.node.num_synced_workers() == 2).await;
+    eventually("index rebuilt from snapshots", || harness.node.indexed_blocks() > 0).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_shard_the_client_decides_by_itself() {
-    let rig = Rig::start("shard-none", TestModel::new(), 2, false).await;
-    within("ready", rig.node.ready()).await;
-    for kind in 0..10 {
-        assert_eq!(rig.complete(spec(prompt(kind, 60), 2)).await.expect("served").len(), 2);
+async fn client_routes_locally_without_a_shard() {
+    let harness = TestNode::start("shard-none", TestModel::new(), 2, false).await;
+    with_timeout("ready", harness.node.ready()).await;
+    for seed in 0..10 {
+        assert_eq!(harness.complete(spec(prompt(seed, 60), 2)).await.expect("served").len(), 2);
     }
-    rig.end().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lif_04_the_first_request_after_a_model_is_listed_succeeds() {
+async fn first_request_after_model_is_listed_succeeds() {
     for round in 0..5 {
-        let rig = Rig::start(&format!("shard-first-{round}"), TestModel::new(), 1, true).await;
-        eventually("listed", || !rig.node.client().models().is_empty()).await;
-        assert_eq!(rig.complete(spec(prompt(1, 60), 2)).await.expect("routed").len(), 2);
-        rig.end().await;
+        let harness = TestNode::start(&format!("shard-first-{round}"), TestModel::new(), 1, true).await;
+        eventually("listed", || !harness.node.client().models().is_empty()).await;
+        assert_eq!(harness.complete(spec(prompt(1, 60), 2)).await.expect("routed").len(), 2);
+        harness.shutdown().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cnt_08_a_refused_request_goes_elsewhere_and_holds_nothing_where_it_was_refused() {
-    let model = TestModel { sequences_max: 1, waiting_max: 1, ..TestModel::slow(5) };
-    let rig = Rig::queueing("shard-elsewhere", model, 2, QueueConfig { places: 0, ..QueueConfig::default() }).await;
-    // At least one fits on each at once. What does not fit is told so, whoever was asked first.
-    let calls = (0..8).map(|kind| rig.generate(spec(prompt(kind, 40), 30)));
-    let (accepted, refused): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().partition(Result::is_ok);
+async fn rejected_requests_release_their_reservations() {
+    let model = TestModel { max_num_seqs: 1, max_waiting: 1, ..TestModel::slow(5) };
+    let harness = TestNode::with_queue("shard-elsewhere", model, 2, QueueConfig { capacity: 0, ..QueueConfig::default() }).await;
+    // Each worker accepts at least one request. Excess requests are rejected as overloaded.
+    let calls = (0..8).map(|seed| harness.generate(spec(prompt(seed, 40), 30)));
+    let (accepted, rejected): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().partition(Result::is_ok);
     assert!(accepted.len() >= 2, "{} accepted", accepted.len());
-    for error in refused.into_iter().filter_map(Result::err) {
+    for error in rejected.into_iter().filter_map(Result::err) {
         assert!(matches!(error, GenerateError::Overloaded { .. }), "{error:?}");
     }
-    // A reservation ends with its reader, and nobody has read yet.
-    eventually("one for each that runs, none for the refused", || rig.node.reservations() == accepted.len()).await;
+    // No stream has been read yet, so accepted requests still hold their reservations.
+    eventually("only accepted requests hold reservations", || harness.node.num_reservations() == accepted.len()).await;
     for stream in accepted {
-        assert_eq!(all(stream.expect("accepted")).await.expect("an answer").len(), 30);
+        assert_eq!(collect_frames(stream.expect("accepted")).await.expect("completed").len(), 30);
     }
-    rig.end().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tokenizer_is_fetched_once_and_checked() {
-    let rig = Rig::ready("shard-bundle", TestModel::new(), 1).await;
-    let card = rig.node.client().models()[0].card.clone();
-    let client = rig.node.client();
-    let (one, two) = futures::join!(client.bundle(&card), client.bundle(&card));
-    let (one, two) = (one.expect("fetched"), two.expect("fetched"));
-    assert!(std::sync::Arc::ptr_eq(&one, &two));
-    assert_eq!(one.digest(), card.bundle_digest);
+async fn tokenizer_is_fetched_once_and_verified() {
+    let harness = TestNode::start_ready("shard-bundle", TestModel::new(), 1).await;
+    let card = harness.node.client().models()[0].card.clone();
+    let client = harness.node.client();
+    let (first, second) = futures::join!(client.tokenizer_bundle(&card), client.tokenizer_bundle(&card));
+    let (first, second) = (first.expect("fetched"), second.expect("fetched"));
+    assert!(std::sync::Arc::ptr_eq(&first, &second));
+    assert_eq!(first.digest(), card.bundle_digest);
     let unknown = starling_protocol::model::ModelCard { bundle_digest: "0".repeat(64), ..card };
-    assert!(matches!(client.bundle(&unknown).await, Err(GenerateError::Unavailable(_))));
-    rig.end().await;
+    assert!(matches!(client.tokenizer_bundle(&unknown).await, Err(GenerateError::Unavailable(_))));
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_decision_can_be_explained() {
-    let rig = Rig::ready("shard-why", TestModel::new(), 2).await;
+    let harness = TestNode::start_ready("shard-why", TestModel::new(), 2).await;
     let request = starling_ids::RequestId(42);
-    let slip = starling_protocol::decision_trace::Slip::default();
-    let call = crate::client::Call {
+    let trace = starling_protocol::decision_trace::DecisionTrace::default();
+    let call = crate::client::GenerateCall {
         request,
         spec: spec(prompt(1, 60), 1),
         part: Default::default(),
@@ -161,23 +162,23 @@ async fn every_decision_can_be_explained() {
         tenant: String::new(),
         priority: 0,
         weight: 1,
-        budget: 0,
+        tokens_per_minute: 0,
         session: None,
-        wishes: Default::default(),
-        slip: Some(slip.clone()),
+        constraints: Default::default(),
+        trace: Some(trace.clone()),
     };
-    let stream = rig.node.client().generate(call).await.expect("accepted");
-    let receipts = rig.node.explain(request).await;
-    assert_eq!(receipts.len(), 1);
-    assert_eq!(receipts[0].candidates[receipts[0].chosen].worker, stream.worker);
-    all(stream).await.expect("an answer");
-    rig.at_rest().await;
-    let receipt = rig.node.explain(request).await.remove(0);
-    assert_eq!((receipt.workers, receipt.policy.as_str(), receipt.prompt_tokens), (2, "starling", 60));
-    let outcome = receipt.outcome.expect("what came of it is told too");
+    let stream = harness.node.client().generate(call).await.expect("accepted");
+    let records = harness.node.explain(request).await;
+    assert_eq!(records.len(), 1);
+    assert_eq!(records[0].candidates[records[0].chosen].worker, stream.worker);
+    collect_frames(stream).await.expect("completed");
+    harness.wait_until_idle().await;
+    let record = harness.node.explain(request).await.remove(0);
+    assert_eq!((record.workers, record.policy.as_str(), record.prompt_tokens), (2, "starling", 60));
+    let outcome = record.outcome.expect("the outcome is recorded");
     assert_eq!((outcome.cached_tokens, outcome.answer_tokens, outcome.resumed), (0, 1, 0));
     assert!(outcome.ttft_ms > 0.0 && outcome.ttft_ms <= outcome.total_ms);
-    // Who asked along with the request was told the same.
-    assert_eq!(slip.receipts(), [receipt]);
-    rig.end().await;
+    // The client's trace matches the shard's record.
+    assert_eq!(trace.records(), [record]);
+    harness.shutdown().await;
 }

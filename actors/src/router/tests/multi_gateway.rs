@@ -1,4 +1,4 @@
-//! Many gateways, one decider: workers are never overfilled and a burst is spread as from one gateway.
+//! Tests that gateways sharing a router shard balance load and never overcommit a worker.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,97 +8,97 @@ use futures::future::join_all;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use crate::test_harness::Rig;
+use crate::test_harness::TestNode;
 use crate::test_harness::TestModel;
-use crate::test_harness::all;
+use crate::test_harness::collect_frames;
 use crate::test_harness::eventually;
 use crate::test_harness::prompt;
 use crate::test_harness::spec;
-use crate::test_harness::within;
+use crate::test_harness::with_timeout;
 
 const GATEWAYS: usize = 8;
 
-/// A node with a router and workers, and eight nodes that only ask.
-async fn fleet(name: &str, model: TestModel, workers: u16) -> (Rig, Vec<Rig>) {
-    let back = Rig::ready(&format!("{name}-back"), model, workers).await;
-    let seeds = vec![back.mesh.address().to_string()];
-    let names: Vec<String> = (0..GATEWAYS).map(|at| format!("{name}-gw{at}")).collect();
-    let gateways = join_all(names.iter().map(|name| Rig::join(name, None, false, seeds.clone()))).await;
+/// Starts one node with a router and workers, and eight client-only nodes.
+async fn start_cluster(name: &str, model: TestModel, workers: u16) -> (TestNode, Vec<TestNode>) {
+    let backend = TestNode::start_ready(&format!("{name}-back"), model, workers).await;
+    let seeds = vec![backend.mesh.address().to_string()];
+    let names: Vec<String> = (0..GATEWAYS).map(|index| format!("{name}-gw{index}")).collect();
+    let gateways = join_all(names.iter().map(|name| TestNode::join(name, None, false, seeds.clone()))).await;
     for gateway in &gateways {
         let client = gateway.node.client();
-        eventually("it sees the workers", || client.models().iter().any(|m| m.workers == usize::from(workers))).await;
+        eventually("the gateway discovers the workers", || client.models().iter().any(|m| m.workers == usize::from(workers))).await;
     }
-    (back, gateways)
+    (backend, gateways)
 }
 
-async fn end(back: Rig, gateways: Vec<Rig>) {
-    back.at_rest().await;
+async fn shutdown(backend: TestNode, gateways: Vec<TestNode>) {
+    backend.wait_until_idle().await;
     for gateway in gateways {
-        gateway.end().await;
+        gateway.shutdown().await;
     }
-    back.end().await;
+    backend.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bal_02_eight_gateways_at_a_barrier_do_not_herd() {
-    let (back, gateways) = fleet("herd", TestModel::slow(20), 4).await;
-    let (barrier, mut asking) = (Arc::new(Barrier::new(64)), JoinSet::new());
-    for at in 0..64u32 {
-        let gateway = &gateways[at as usize % GATEWAYS];
+async fn simultaneous_gateways_do_not_herd() {
+    let (backend, gateways) = start_cluster("herd", TestModel::slow(20), 4).await;
+    let (barrier, mut requests) = (Arc::new(Barrier::new(64)), JoinSet::new());
+    for index in 0..64u32 {
+        let gateway = &gateways[index as usize % GATEWAYS];
         let (client, barrier) = (gateway.node.client().clone(), barrier.clone());
-        let call = gateway.call(spec(prompt(at * 40, 4), 400), Duration::from_secs(20));
-        asking.spawn(async move {
+        let call = gateway.call(spec(prompt(index * 40, 4), 400), Duration::from_secs(20));
+        requests.spawn(async move {
             barrier.wait().await;
             client.generate(call).await.expect("accepted")
         });
     }
     let (mut counts, mut streams) = ([0u32; 4], Vec::new());
-    while let Some(stream) = within("all are accepted", asking.join_next()).await {
+    while let Some(stream) = with_timeout("all are accepted", requests.join_next()).await {
         let stream = stream.expect("no panic");
         counts[usize::from(stream.worker.index)] += 1;
         streams.push(stream);
     }
-    let (most, least) = (counts.iter().max().expect("four"), counts.iter().min().expect("four"));
-    assert!(most - least <= 2, "{counts:?}");
+    let (max, min) = (counts.iter().max().expect("four"), counts.iter().min().expect("four"));
+    assert!(max - min <= 2, "{counts:?}");
     drop(streams);
-    end(back, gateways).await;
+    shutdown(backend, gateways).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cnt_06_eight_gateways_that_flood_never_overfill_a_worker_and_all_are_served() {
-    let model = TestModel { sequences_max: 4, waiting_max: 2, ..TestModel::slow(4) };
-    let peak = model.peak.clone();
-    let (back, gateways) = fleet("flood", model, 2).await;
-    let mut asking = JoinSet::new();
-    for at in 0..160u32 {
-        let gateway = &gateways[at as usize % GATEWAYS];
+async fn flood_from_many_gateways_never_overcommits_a_worker() {
+    let model = TestModel { max_num_seqs: 4, max_waiting: 2, ..TestModel::slow(4) };
+    let peak = model.peak_sequences.clone();
+    let (backend, gateways) = start_cluster("flood", model, 2).await;
+    let mut requests = JoinSet::new();
+    for index in 0..160u32 {
+        let gateway = &gateways[index as usize % GATEWAYS];
         let client = gateway.node.client().clone();
-        let call = gateway.call(spec(prompt(at * 40, 20), 5), Duration::from_secs(60));
-        asking.spawn(async move { all(client.generate(call).await?).await });
+        let call = gateway.call(spec(prompt(index * 40, 20), 5), Duration::from_secs(60));
+        requests.spawn(async move { collect_frames(client.generate(call).await?).await });
     }
-    let mut refused = Vec::new();
-    while let Some(answer) = within("all are served", asking.join_next()).await {
-        match answer.expect("no panic") {
+    let mut rejected = Vec::new();
+    while let Some(response) = with_timeout("all are served", requests.join_next()).await {
+        match response.expect("no panic") {
             Ok(frames) => assert_eq!(frames.len(), 5),
-            Err(error) => refused.push(error),
+            Err(error) => rejected.push(error),
         }
     }
-    assert!(refused.is_empty(), "{} of 160 refused, first {:?}", refused.len(), refused[0]);
+    assert!(rejected.is_empty(), "{} of 160 rejected, first {:?}", rejected.len(), rejected[0]);
     let peak = peak.load(Ordering::Relaxed);
-    assert!((4..=6).contains(&peak), "a worker had {peak} sequences; it takes 4 and 2 more");
-    end(back, gateways).await;
+    assert!((4..=6).contains(&peak), "a worker had {peak} sequences; the limit is 4 running and 2 waiting");
+    shutdown(backend, gateways).await;
 }
 
-/// It knew the members, not yet their records and cards, and refused every request for as long as those were on their way.
+/// Regression test: a new gateway rejected requests until node records and model cards arrived.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lif_04_a_gateway_that_has_just_met_the_cluster_answers_its_first_request() {
-    let back = Rig::ready("met-back", TestModel::new(), 2).await;
+async fn newly_joined_gateway_serves_its_first_request() {
+    let backend = TestNode::start_ready("met-back", TestModel::new(), 2).await;
     for round in 0..5 {
-        let seeds = vec![back.mesh.address().to_string()];
-        let gateway = Rig::join(&format!("met-gw{round}"), None, false, seeds).await;
-        eventually("it has met the cluster", || gateway.mesh.snapshot().nodes.len() > 1).await;
+        let seeds = vec![backend.mesh.address().to_string()];
+        let gateway = TestNode::join(&format!("met-gw{round}"), None, false, seeds).await;
+        eventually("the gateway joins the cluster", || gateway.mesh.snapshot().nodes.len() > 1).await;
         assert_eq!(gateway.complete(spec(prompt(round, 60), 2)).await.expect("served").len(), 2);
-        gateway.end().await;
+        gateway.shutdown().await;
     }
-    back.end().await;
+    backend.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! Requests that wait: whose turn it is, who is told what, and that nothing is left behind.
+//! Tests of the router queue: ordering, rejection and cleanup.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,198 +9,200 @@ use starling_ids::NodeId;
 use starling_ids::WorkerId;
 use tokio::task::JoinSet;
 
-use crate::client::Call;
+use crate::client::GenerateCall;
 use crate::client::GenerateStream;
-use crate::test_harness::Rig;
+use crate::test_harness::TestNode;
 use crate::test_harness::TestModel;
-use crate::test_harness::all;
+use crate::test_harness::collect_frames;
 use crate::test_harness::eventually;
 use crate::test_harness::prompt;
 use crate::test_harness::spec;
-use crate::test_harness::within;
-use starling_protocol::constraints::Wishes;
+use crate::test_harness::with_timeout;
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_router::queue::QueueConfig;
 
-/// Computes one sequence and is given one ahead. It would take more: one that was just cancelled may still be there.
-fn narrow(step_ms: u64) -> TestModel {
-    TestModel { sequences_max: 1, waiting_max: 8, ..TestModel::slow(step_ms) }
+/// The router gives this model one running and one waiting sequence. The engine queue is larger
+/// because canceled sequences may linger.
+fn single_sequence_model(step_ms: u64) -> TestModel {
+    TestModel { max_num_seqs: 1, max_waiting: 8, ..TestModel::slow(step_ms) }
 }
 
-/// Takes both places of a narrow worker for as long as the streams live.
-async fn occupy(rig: &Rig) -> Vec<GenerateStream> {
-    let taken = join_all((0..2).map(|kind| rig.generate(spec(prompt(kind, 40), 4_000)))).await;
-    taken.into_iter().map(|stream| stream.expect("accepted")).collect()
+/// Fills both slots of a single-sequence worker until the returned streams are dropped.
+async fn saturate(harness: &TestNode) -> Vec<GenerateStream> {
+    let running = join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), 4_000)))).await;
+    running.into_iter().map(|stream| stream.expect("accepted")).collect()
 }
 
-/// Asks and reads the whole answer.
-fn ask(asking: &mut JoinSet<()>, rig: &Rig, call: Call) {
-    let client = rig.node.client().clone();
-    asking.spawn(async move {
-        let stream = client.generate(call).await.expect("accepted in the end");
-        assert_eq!(all(stream).await.expect("an answer").len(), 3);
+/// Spawns a task that submits `call` and reads its full output.
+fn spawn_request(tasks: &mut JoinSet<()>, harness: &TestNode, call: GenerateCall) {
+    let client = harness.node.client().clone();
+    tasks.spawn(async move {
+        let stream = client.generate(call).await.expect("eventually accepted");
+        assert_eq!(collect_frames(stream).await.expect("completed").len(), 3);
     });
 }
 
-fn call(rig: &Rig, tenant: &str, priority: i32) -> Call {
-    let call = rig.call(spec(prompt(7, 40), 3), Duration::from_secs(20));
-    Call { tenant: tenant.to_owned(), priority, ..call }
+fn call(harness: &TestNode, tenant: &str, priority: i32) -> GenerateCall {
+    let call = harness.call(spec(prompt(7, 40), 3), Duration::from_secs(20));
+    GenerateCall { tenant: tenant.to_owned(), priority, ..call }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_does_not_fit_waits_and_is_served() {
-    let rig = Rig::ready("queue-waits", narrow(5), 2).await;
-    let answers = join_all((0..24).map(|kind| rig.complete(spec(prompt(kind, 40), 8))));
-    for answer in within("all are served", answers).await {
-        assert_eq!(answer.expect("nobody is refused").len(), 8);
+async fn excess_requests_queue_and_complete() {
+    let harness = TestNode::start_ready("queue-waits", single_sequence_model(5), 2).await;
+    let responses = join_all((0..24).map(|seed| harness.complete(spec(prompt(seed, 40), 8))));
+    for response in with_timeout("all are served", responses).await {
+        assert_eq!(response.expect("no request is rejected").len(), 8);
     }
-    rig.end().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_turn_goes_to_the_higher_class_and_between_tenants_by_tokens() {
-    let rig = Rig::ready("queue-turns", narrow(2), 1).await;
-    let mut taken = occupy(&rig).await;
-    let (mut asking, mut requests) = (JoinSet::new(), Vec::new());
-    let who = [("low", "a", 9), ("a1", "a", 0), ("a2", "a", 0), ("a3", "a", 0), ("b1", "b", 0), ("high", "c", -9)];
-    for (before, (name, tenant, priority)) in who.into_iter().enumerate() {
-        let call = call(&rig, tenant, priority);
+async fn queue_orders_by_priority_then_tenant_fair_share() {
+    let harness = TestNode::start_ready("queue-turns", single_sequence_model(2), 1).await;
+    let mut running = saturate(&harness).await;
+    let (mut tasks, mut requests) = (JoinSet::new(), Vec::new());
+    let cases = [("low", "a", 9), ("a1", "a", 0), ("a2", "a", 0), ("a3", "a", 0), ("b1", "b", 0), ("high", "c", -9)];
+    for (num_queued, (name, tenant, priority)) in cases.into_iter().enumerate() {
+        let call = call(&harness, tenant, priority);
         requests.push((name, call.request));
-        ask(&mut asking, &rig, call);
-        eventually("it waits", || rig.node.waiting() == before + 1).await;
+        spawn_request(&mut tasks, &harness, call);
+        eventually("the request is queued", || harness.node.num_queued() == num_queued + 1).await;
     }
-    taken.clear();
-    while let Some(done) = within("the answers", asking.join_next()).await {
-        done.expect("no panic");
+    running.clear();
+    while let Some(result) = with_timeout("all requests complete", tasks.join_next()).await {
+        result.expect("no panic");
     }
-    // By the shard's clock: who is told first says little on a busy machine. Two decided in one go have the same time.
-    let mut decided = HashMap::new();
+    // Use the shard's timestamps, since reply order is unreliable under load. Decisions in one
+    // batch share a timestamp.
+    let mut routed_at = HashMap::new();
     for (name, request) in requests {
-        decided.insert(name, rig.node.explain(request).await.last().expect("a receipt").at);
+        routed_at.insert(name, harness.node.explain(request).await.last().expect("a decision record").at);
     }
-    assert!(decided.values().all(|at| decided["high"] <= *at && *at <= decided["low"]), "{decided:?}");
-    // Tenant b waits behind one of a, not behind all of them.
-    assert!(decided["b1"] <= decided["a3"], "{decided:?}");
-    rig.end().await;
+    assert!(routed_at.values().all(|time| routed_at["high"] <= *time && *time <= routed_at["low"]), "{routed_at:?}");
+    // Tenant b must not wait behind all of tenant a's requests.
+    assert!(routed_at["b1"] <= routed_at["a3"], "{routed_at:?}");
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_leaves_gives_its_place_up_at_once() {
-    let rig = Rig::ready("queue-leaves", narrow(5), 1).await;
-    let taken = occupy(&rig).await;
+async fn canceled_requests_are_dequeued_immediately() {
+    let harness = TestNode::start_ready("queue-leaves", single_sequence_model(5), 1).await;
+    let running = saturate(&harness).await;
     let mut waiting = JoinSet::new();
-    for kind in 0..5 {
-        let (client, call) = (rig.node.client().clone(), rig.call(spec(prompt(kind, 40), 3), Duration::from_secs(20)));
+    for seed in 0..5 {
+        let (client, call) = (harness.node.client().clone(), harness.call(spec(prompt(seed, 40), 3), Duration::from_secs(20)));
         waiting.spawn(async move { client.generate(call).await.map(drop) });
     }
-    eventually("all wait", || rig.node.waiting() == 5).await;
-    assert_eq!(rig.node.reservations(), 2);
+    eventually("all requests are queued", || harness.node.num_queued() == 5).await;
+    assert_eq!(harness.node.num_reservations(), 2);
     drop(waiting);
-    eventually("none waits", || rig.node.waiting() == 0).await;
-    assert_eq!(rig.node.reservations(), 2);
-    drop(taken);
-    rig.end().await;
+    eventually("the queue is empty", || harness.node.num_queued() == 0).await;
+    assert_eq!(harness.node.num_reservations(), 2);
+    drop(running);
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_waits_for_a_worker_of_its_own_holds_nobody_up() {
-    let rig = Rig::ready("queue-pinned", narrow(5), 2).await;
+async fn pinned_requests_cause_no_head_of_line_blocking() {
+    let harness = TestNode::start_ready("queue-pinned", single_sequence_model(5), 2).await;
     let node = NodeId::new("queue-pinned").expect("name");
-    let only = |index| Wishes { worker: Some(WorkerId { node: node.clone(), index }), ..Wishes::default() };
-    let pinned = |tokens| Call { wishes: only(0), ..rig.call(spec(prompt(1, 40), tokens), Duration::from_secs(20)) };
-    let taken = join_all((0..2).map(|_| rig.node.client().generate(pinned(4_000)))).await;
-    assert!(taken.iter().all(Result::is_ok));
-    let mut asking = JoinSet::new();
-    for before in 0..12 {
-        ask(&mut asking, &rig, pinned(3));
-        eventually("it waits for its worker", || rig.node.waiting() == before + 1).await;
+    let pin_to = |index| RoutingConstraints { worker: Some(WorkerId { node: node.clone(), index }), ..RoutingConstraints::default() };
+    let pinned = |tokens| GenerateCall { constraints: pin_to(0), ..harness.call(spec(prompt(1, 40), tokens), Duration::from_secs(20)) };
+    let running = join_all((0..2).map(|_| harness.node.client().generate(pinned(4_000)))).await;
+    assert!(running.iter().all(Result::is_ok));
+    let mut tasks = JoinSet::new();
+    for num_queued in 0..12 {
+        spawn_request(&mut tasks, &harness, pinned(3));
+        eventually("the pinned request is queued", || harness.node.num_queued() == num_queued + 1).await;
     }
-    let answer = within("the other worker is free", rig.complete(spec(prompt(7, 40), 3))).await;
-    assert_eq!((answer.expect("served").len(), rig.node.waiting()), (3, 12));
-    drop(taken);
-    while let Some(done) = within("the answers", asking.join_next()).await {
-        done.expect("no panic");
+    let response = with_timeout("the other worker is free", harness.complete(spec(prompt(7, 40), 3))).await;
+    assert_eq!((response.expect("served").len(), harness.node.num_queued()), (3, 12));
+    drop(running);
+    while let Some(result) = with_timeout("all requests complete", tasks.join_next()).await {
+        result.expect("no panic");
     }
-    let nobody = rig.node.client().generate(Call { wishes: only(9), ..pinned(3) }).await.map(drop);
-    assert!(matches!(&nobody, Err(GenerateError::Unavailable(why)) if why.contains("/9 is available")), "{nobody:?}");
-    rig.end().await;
+    let unroutable = harness.node.client().generate(GenerateCall { constraints: pin_to(9), ..pinned(3) }).await.map(drop);
+    assert!(matches!(&unroutable, Err(GenerateError::Unavailable(reason)) if reason.contains("/9 is available")), "{unroutable:?}");
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ded_02_one_whose_time_is_over_is_told_so() {
-    let rig = Rig::ready("queue-deadline", narrow(5), 1).await;
-    let taken = occupy(&rig).await;
-    let late = rig.generate_within(spec(prompt(3, 40), 3), Duration::from_millis(300)).await;
-    assert_eq!(late.map(drop), Err(GenerateError::Deadline));
-    eventually("its place is free", || rig.node.waiting() == 0).await;
-    drop(taken);
-    rig.end().await;
-    let short = QueueConfig { wait_ms_max: 200, ..QueueConfig::default() };
-    let rig = Rig::queueing("queue-patience", narrow(5), 1, short).await;
-    let taken = occupy(&rig).await;
-    let refused = rig.generate(spec(prompt(3, 40), 3)).await.map(drop);
-    assert!(matches!(refused, Err(GenerateError::Overloaded { retry_after_ms: 1_000.. })), "{refused:?}");
-    drop(taken);
-    rig.end().await;
+async fn queued_request_fails_on_deadline_or_queue_timeout() {
+    let harness = TestNode::start_ready("queue-deadline", single_sequence_model(5), 1).await;
+    let running = saturate(&harness).await;
+    let expired = harness.generate_with_timeout(spec(prompt(3, 40), 3), Duration::from_millis(300)).await;
+    assert_eq!(expired.map(drop), Err(GenerateError::Deadline));
+    eventually("the queue is empty", || harness.node.num_queued() == 0).await;
+    drop(running);
+    harness.shutdown().await;
+    let short = QueueConfig { max_wait_ms: 200, ..QueueConfig::default() };
+    let harness = TestNode::with_queue("queue-timeout", single_sequence_model(5), 1, short).await;
+    let running = saturate(&harness).await;
+    let rejected = harness.generate(spec(prompt(3, 40), 3)).await.map(drop);
+    assert!(matches!(rejected, Err(GenerateError::Overloaded { retry_after_ms: 1_000.. })), "{rejected:?}");
+    drop(running);
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_queue_refuses_the_greedy_tenant_as_429_and_lets_a_higher_class_displace() {
-    let small = QueueConfig { places: 3, tenant_places: 2, ..QueueConfig::default() };
-    let rig = Arc::new(Rig::queueing("queue-full", narrow(5), 1, small).await);
-    let taken = occupy(&rig).await;
-    let mut asking = JoinSet::new();
+async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
+    let small = QueueConfig { capacity: 3, tenant_capacity: 2, ..QueueConfig::default() };
+    let harness = Arc::new(TestNode::with_queue("queue-full", single_sequence_model(5), 1, small).await);
+    let running = saturate(&harness).await;
+    let mut tasks = JoinSet::new();
     for (tenant, priority, waiting) in [("greedy", 0, 1), ("greedy", 5, 2), ("modest", 5, 3)] {
-        let (rig, call) = (rig.clone(), call(&rig, tenant, priority));
-        let client = rig.node.client().clone();
-        asking.spawn(async move { (tenant, priority, client.generate(call).await.map(drop)) });
-        eventually("it waits", || rig.node.waiting() == waiting).await;
+        let (harness, call) = (harness.clone(), call(&harness, tenant, priority));
+        let client = harness.node.client().clone();
+        tasks.spawn(async move { (tenant, priority, client.generate(call).await.map(drop)) });
+        eventually("the request is queued", || harness.node.num_queued() == waiting).await;
     }
-    let over = rig.node.client().generate(call(&rig, "greedy", -50)).await.map(drop);
-    assert!(matches!(over, Err(GenerateError::TenantLimit { retry_after_ms: 1_000.., .. })), "{over:?}");
-    // Another tenant without a place would displace one of the greedy tenant here; this one has its part.
-    let full = rig.node.client().generate(call(&rig, "modest", 5)).await.map(drop);
+    let over_limit = harness.node.client().generate(call(&harness, "greedy", -50)).await.map(drop);
+    assert!(matches!(over_limit, Err(GenerateError::TenantLimit { retry_after_ms: 1_000.., .. })), "{over_limit:?}");
+    // This tenant already has its fair share, so it cannot evict the greedy tenant's requests.
+    let full = harness.node.client().generate(call(&harness, "modest", 5)).await.map(drop);
     assert!(matches!(full, Err(GenerateError::Overloaded { .. })), "{full:?}");
-    let high = (rig.node.client().clone(), call(&rig, "third", 0));
-    asking.spawn(async move { ("third", 0, high.0.generate(high.1).await.map(drop)) });
+    let high = (harness.node.client().clone(), call(&harness, "third", 0));
+    tasks.spawn(async move { ("third", 0, high.0.generate(high.1).await.map(drop)) });
     let (tenant, priority, displaced) =
-        within("one makes way", asking.join_next()).await.expect("one").expect("no panic");
-    assert_eq!((priority, rig.node.waiting()), (5, 3), "{tenant}");
+        with_timeout("a request is evicted", tasks.join_next()).await.expect("one").expect("no panic");
+    assert_eq!((priority, harness.node.num_queued()), (5, 3), "{tenant}");
     assert!(matches!(displaced, Err(GenerateError::Overloaded { .. })), "{displaced:?}");
-    drop(taken);
-    while let Some(done) = within("the others are served", asking.join_next()).await {
-        let (tenant, _, served) = done.expect("no panic");
+    drop(running);
+    while let Some(result) = with_timeout("the others are served", tasks.join_next()).await {
+        let (tenant, _, served) = result.expect("no panic");
         assert_eq!(served, Ok(()), "{tenant}");
     }
-    Arc::into_inner(rig).expect("nobody else has it").end().await;
+    Arc::into_inner(harness).expect("sole reference").shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_who_wait_outlive_their_shard() {
-    let rig = Rig::ready("queue-panic", narrow(5), 1).await;
-    let taken = occupy(&rig).await;
-    let mut asking = JoinSet::new();
+async fn queued_requests_survive_shard_restart() {
+    let harness = TestNode::start_ready("queue-panic", single_sequence_model(5), 1).await;
+    let running = saturate(&harness).await;
+    let mut tasks = JoinSet::new();
     for _ in 0..4 {
-        ask(&mut asking, &rig, call(&rig, "", 0));
+        spawn_request(&mut tasks, &harness, call(&harness, "", 0));
     }
-    eventually("all wait", || rig.node.waiting() == 4).await;
-    assert!(rig.mesh.book().inject_panic("router/shard").await);
-    eventually("restarted", || rig.restarts("router/shard") == 1).await;
-    eventually("all wait again", || rig.node.waiting() == 4).await;
-    drop(taken);
-    while let Some(done) = within("all are served", asking.join_next()).await {
-        done.expect("no panic");
+    eventually("all requests are queued", || harness.node.num_queued() == 4).await;
+    assert!(harness.mesh.actor_registry().inject_panic("router/shard").await);
+    eventually("restarted", || harness.restarts("router/shard") == 1).await;
+    eventually("all requests are queued again", || harness.node.num_queued() == 4).await;
+    drop(running);
+    while let Some(result) = with_timeout("all are served", tasks.join_next()).await {
+        result.expect("no panic");
     }
-    rig.end().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test]
 async fn cancellation_at_any_await_point_leaks_no_reservation_or_queue_entry() {
-    let rig = Rig::ready("queue-cancel", narrow(1), 1).await;
+    let harness = TestNode::start_ready("queue-cancel", single_sequence_model(1), 1).await;
     for is_saturated in [true, false] {
-        let running = if is_saturated { occupy(&rig).await } else { Vec::new() };
+        let running = if is_saturated { saturate(&harness).await } else { Vec::new() };
         for num_yields in 0..16 {
-            let mut request = Box::pin(rig.generate(spec(prompt(3, 40), 3)));
+            let mut request = Box::pin(harness.generate(spec(prompt(3, 40), 3)));
             for _ in 0..num_yields {
                 if futures::poll!(&mut request).is_ready() {
                     break;
@@ -208,10 +210,10 @@ async fn cancellation_at_any_await_point_leaks_no_reservation_or_queue_entry() {
                 tokio::task::yield_now().await;
             }
             // Also covers a request that is dropped before the shard has seen it.
-            futures::FutureExt::now_or_never(rig.generate(spec(prompt(4, 40), 3)));
+            futures::FutureExt::now_or_never(harness.generate(spec(prompt(4, 40), 3)));
         }
-        let is_released = || rig.node.waiting() == 0 && rig.node.reservations() == running.len();
+        let is_released = || harness.node.num_queued() == 0 && harness.node.num_reservations() == running.len();
         eventually("cancelled requests are released", is_released).await;
     }
-    rig.end().await;
+    harness.shutdown().await;
 }

@@ -1,4 +1,5 @@
-//! Slots move between shards while requests go on: a shard joins, leaves, or has more to decide than one should.
+//! Tests of slot ownership under traffic, hot model partitioning, approximate indexing and LoRA
+//! routing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,181 +10,180 @@ use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::RequestId;
 
-use crate::client::Call;
-use crate::test_harness::Rig;
+use crate::client::GenerateCall;
+use crate::test_harness::TestNode;
 use crate::test_harness::TestModel;
-use crate::test_harness::all;
+use crate::test_harness::collect_frames;
 use crate::test_harness::eventually;
 use crate::test_harness::prompt;
 use crate::test_harness::spec;
-use crate::test_harness::within;
-use crate::worker::config::EngineManner;
+use crate::test_harness::with_timeout;
+use crate::worker::config::EngineOptions;
 use crate::tree::NodeOptions;
-use crate::worker::config::WorkerRole;
-use starling_protocol::disagg::Role;
+use crate::worker::config::WorkerConfig;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateSpec;
-use starling_router::sharding::rendezvous::rank;
-use starling_router::sharding::partitioning::SpreadRule;
+use starling_router::sharding::rendezvous::rank_routers;
+use starling_router::sharding::partitioning::PartitionConfig;
 
-/// A node's name of this beginning that comes before all `others` for the model's only slot.
-fn owner_before(others: &[&str], beginning: &str) -> String {
+/// Returns a node name starting with `prefix` that outranks `others` for the model's only slot.
+fn top_ranked_name(others: &[&str], prefix: &str) -> String {
     let model = ModelId::new("test").expect("name");
-    let first = |name: &String| {
+    let ranks_first = |name: &String| {
         let names = others.iter().copied().chain([name.as_str()]).map(|name| NodeId::new(name).expect("name"));
-        rank(&model, 0, names.collect())[0].as_str() == name.as_str()
+        rank_routers(&model, 0, names.collect())[0].as_str() == name.as_str()
     };
-    (0..100).map(|at| format!("{beginning}{at}")).find(first).expect("one of a hundred")
+    (0..100).map(|index| format!("{prefix}{index}")).find(ranks_first).expect("a matching name exists")
 }
 
-fn routers(rig: &Rig) -> usize {
-    rig.mesh.snapshot().routable(InstanceKind::Router).count()
+fn num_routers(harness: &TestNode) -> usize {
+    harness.mesh.snapshot().routable(InstanceKind::Router).count()
 }
 
-/// Prompts of this many conversations, each known to a worker already.
-const KNOWN: u32 = 12;
+const NUM_PROMPTS: u32 = 12;
 
-/// Asks again what is known; cached tokens of each and the request.
-async fn ask_known(rig: &Rig, kind: u32) -> (u32, RequestId) {
-    let call = rig.call(spec(prompt(kind % KNOWN * 100, 161), 2), Duration::from_secs(20));
+/// Sends one of the fixed prompts and returns its cached token count and request ID.
+async fn send_prompt(harness: &TestNode, seed: u32) -> (u32, RequestId) {
+    let call = harness.call(spec(prompt(seed % NUM_PROMPTS * 100, 161), 2), Duration::from_secs(20));
     let request = call.request;
-    let frames = all(rig.node.client().generate(call).await.expect("accepted")).await.expect("an answer");
+    let frames = collect_frames(harness.node.client().generate(call).await.expect("accepted")).await.expect("completed");
     (frames.iter().filter_map(|frame| frame.cached_tokens).sum(), request)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_that_joins_takes_its_slots_when_it_knows_the_prefixes_and_gives_them_back_when_it_drains() {
-    let rig = Rig::ready("shards-first", TestModel::slow(1), 3).await;
-    for kind in 0..KNOWN {
-        ask_known(&rig, kind).await;
+async fn cache_hits_continue_while_a_shard_joins_and_drains() {
+    let harness = TestNode::start_ready("shards-first", TestModel::slow(1), 3).await;
+    for seed in 0..NUM_PROMPTS {
+        send_prompt(&harness, seed).await;
     }
-    eventually("all is indexed", || rig.node.indexed_blocks() >= KNOWN as usize * 10).await;
-    let name = owner_before(&["shards-first"], "shards-next");
-    let next = Rig::join(&name, None, true, vec![rig.mesh.address().to_string()]).await;
-    let mut kind = 0;
-    // Requests go on all the while: not one fails, and each finds its prefix whoever decides.
-    while routers(&rig) < 2 {
-        assert!(ask_known(&rig, kind).await.0 >= 160, "with the shard before");
-        kind += 1;
+    eventually("all prompts are indexed", || harness.node.indexed_blocks() >= NUM_PROMPTS as usize * 10).await;
+    let name = top_ranked_name(&["shards-first"], "shards-next");
+    let second = TestNode::join(&name, None, true, vec![harness.mesh.address().to_string()]).await;
+    let mut seed = 0;
+    // Every request must succeed and hit its prefix, whichever shard routes it.
+    while num_routers(&harness) < 2 {
+        assert!(send_prompt(&harness, seed).await.0 >= 160, "cache miss on the first shard");
+        seed += 1;
     }
-    assert!(next.node.heard() == 3 && next.node.indexed_blocks() >= KNOWN as usize * 10, "it knows before it serves");
-    let mut taken = 0;
-    while taken < 20 {
-        let (cached, request) = ask_known(&rig, kind).await;
-        assert!(cached >= 160, "with the next shard");
-        taken += u32::from(!next.node.explain(request).await.is_empty());
-        kind += 1;
-        assert!(kind < 5_000, "the next shard is never asked");
+    assert!(second.node.num_synced_workers() == 3 && second.node.indexed_blocks() >= NUM_PROMPTS as usize * 10, "the shard must sync before serving");
+    let mut routed_by_second = 0;
+    while routed_by_second < 20 {
+        let (cached, request) = send_prompt(&harness, seed).await;
+        assert!(cached >= 160, "cache miss on the second shard");
+        routed_by_second += u32::from(!second.node.explain(request).await.is_empty());
+        seed += 1;
+        assert!(seed < 5_000, "the second shard receives no requests");
     }
-    // One that it has reserved runs on while it leaves.
-    let running = rig.generate(spec(prompt(9, 40), 100)).await.expect("accepted");
-    next.node.drain(Duration::from_secs(1)).await;
-    while routers(&rig) == 2 {
-        assert!(ask_known(&rig, kind).await.0 >= 160, "while it drains");
-        kind += 1;
+    // A request routed by the second shard keeps running while that shard drains.
+    let running = harness.generate(spec(prompt(9, 40), 100)).await.expect("accepted");
+    second.node.drain(Duration::from_secs(1)).await;
+    while num_routers(&harness) == 2 {
+        assert!(send_prompt(&harness, seed).await.0 >= 160, "cache miss during the drain");
+        seed += 1;
     }
-    let (cached, request) = ask_known(&rig, kind).await;
-    assert!(cached >= 160 && !rig.node.explain(request).await.is_empty(), "the first one decides again");
-    assert_eq!(all(running).await.expect("an answer").len(), 100);
-    next.end().await;
-    assert!(ask_known(&rig, kind + 1).await.0 >= 160);
-    rig.end().await;
+    let (cached, request) = send_prompt(&harness, seed).await;
+    assert!(cached >= 160 && !harness.node.explain(request).await.is_empty(), "the first shard routes again");
+    assert_eq!(collect_frames(running).await.expect("completed").len(), 100);
+    second.shutdown().await;
+    assert!(send_prompt(&harness, seed + 1).await.0 >= 160);
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hot_model_is_decided_by_two_shards_and_by_one_again_when_it_is_calm() {
-    let spread = SpreadRule { per_second: 20.0, calm: Duration::from_millis(1_500) };
-    let role = WorkerRole { model: Arc::new(TestModel::new()), engine: "test".to_owned(), count: 2, duty: Role::Both };
-    let options = NodeOptions { worker: Some(role), router: true, spread, ..NodeOptions::default() };
-    let rig = Rig::begin("hot-first", options, Vec::new()).await;
-    within("ready", rig.node.ready()).await;
-    let options = NodeOptions { router: true, spread, ..NodeOptions::default() };
-    // The slots of two parts have different owners: names are tried until they have.
+async fn hot_model_is_partitioned_until_traffic_drops() {
+    let partitioning = PartitionConfig { max_rate: 20.0, merge_delay: Duration::from_millis(1_500) };
+    let worker_config = WorkerConfig { model: Arc::new(TestModel::new()), engine: "test".to_owned(), count: 2, role: WorkerRole::Both };
+    let options = NodeOptions { worker: Some(worker_config), router: true, partitioning, ..NodeOptions::default() };
+    let harness = TestNode::with_options("hot-first", options, Vec::new()).await;
+    with_timeout("ready", harness.node.ready()).await;
+    let options = NodeOptions { router: true, partitioning, ..NodeOptions::default() };
+    // Find a node name that gives the two partitions different owners.
     let model = ModelId::new("test").expect("name");
-    let apart = |name: &String| {
+    let has_distinct_owners = |name: &String| {
         let nodes = || vec![NodeId::new("hot-first").expect("name"), NodeId::new(name).expect("name")];
-        rank(&model, 0, nodes())[0] != rank(&model, 1, nodes())[0]
+        rank_routers(&model, 0, nodes())[0] != rank_routers(&model, 1, nodes())[0]
     };
-    let name = (0..100).map(|at| format!("hot-next{at}")).find(apart).expect("one of a hundred");
-    let next = Rig::begin(&name, options, vec![rig.mesh.address().to_string()]).await;
-    eventually("both are listed", || routers(&rig) == 2 && routers(&next) == 2).await;
-    let mut at = 0u32;
-    let both = async {
+    let name = (0..100).map(|index| format!("hot-next{index}")).find(has_distinct_owners).expect("a matching name exists");
+    let second = TestNode::with_options(&name, options, vec![harness.mesh.address().to_string()]).await;
+    eventually("both are listed", || num_routers(&harness) == 2 && num_routers(&second) == 2).await;
+    let mut index = 0u32;
+    let both_shards_route = async {
         loop {
-            let calls = (at..at + 20).map(|kind| rig.call(spec(prompt(kind * 40, 33), 1), Duration::from_secs(20)));
-            let calls: Vec<Call> = calls.collect();
-            let asked: Vec<RequestId> = calls.iter().map(|call| call.request).collect();
-            let answers = calls.into_iter().map(async |call| {
-                let stream = rig.node.client().generate(call).await.expect("accepted");
-                all(stream).await.expect("an answer");
+            let calls = (index..index + 20).map(|seed| harness.call(spec(prompt(seed * 40, 33), 1), Duration::from_secs(20)));
+            let calls: Vec<GenerateCall> = calls.collect();
+            let request_ids: Vec<RequestId> = calls.iter().map(|call| call.request).collect();
+            let responses = calls.into_iter().map(async |call| {
+                let stream = harness.node.client().generate(call).await.expect("accepted");
+                collect_frames(stream).await.expect("completed");
             });
-            join_all(answers).await;
-            at = (at + 20) % 1_000;
-            let (mut here, mut there) = (0, 0);
-            for request in asked {
-                here += usize::from(!rig.node.explain(request).await.is_empty());
-                there += usize::from(!next.node.explain(request).await.is_empty());
+            join_all(responses).await;
+            index = (index + 20) % 1_000;
+            let (mut on_first, mut on_second) = (0, 0);
+            for request in request_ids {
+                on_first += usize::from(!harness.node.explain(request).await.is_empty());
+                on_second += usize::from(!second.node.explain(request).await.is_empty());
             }
-            if here > 0 && there > 0 {
+            if on_first > 0 && on_second > 0 {
                 return;
             }
         }
     };
-    within("both decide", both).await;
-    let parts = || [&rig, &next].map(|rig| rig.node.parts_of(&model));
-    assert!(parts().contains(&2), "{:?}", parts());
-    eventually("it is calm again", || parts() == [1, 1]).await;
-    next.end().await;
-    rig.end().await;
+    with_timeout("both shards route requests", both_shards_route).await;
+    let partitions = || [&harness, &second].map(|harness| harness.node.num_partitions(&model));
+    assert!(partitions().contains(&2), "{:?}", partitions());
+    eventually("the partitions merge", || partitions() == [1, 1]).await;
+    second.shutdown().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prompts_of_workers_that_tell_nothing_of_their_blocks_find_their_way_back() {
-    let engine = EngineManner { kv_silent: true, ..EngineManner::default() };
-    let role =
-        WorkerRole { model: Arc::new(TestModel::slow(1)), engine: "test".to_owned(), count: 3, duty: Role::Both };
-    let options = NodeOptions { worker: Some(role), router: true, engine, ..NodeOptions::default() };
-    let rig = Rig::begin("silent-workers", options, Vec::new()).await;
-    within("ready", rig.node.ready()).await;
-    eventually("heard and listed", || rig.node.heard() == 3 && routers(&rig) == 1).await;
-    for kind in 0..KNOWN {
-        assert_eq!(ask_known(&rig, kind).await.0, 0);
+async fn approximate_index_gives_cache_hits_without_kv_events() {
+    let engine = EngineOptions { kv_events_disabled: true, ..EngineOptions::default() };
+    let worker_config =
+        WorkerConfig { model: Arc::new(TestModel::slow(1)), engine: "test".to_owned(), count: 3, role: WorkerRole::Both };
+    let options = NodeOptions { worker: Some(worker_config), router: true, engine, ..NodeOptions::default() };
+    let harness = TestNode::with_options("silent-workers", options, Vec::new()).await;
+    with_timeout("ready", harness.node.ready()).await;
+    eventually("workers are synced and the router is listed", || harness.node.num_synced_workers() == 3 && num_routers(&harness) == 1).await;
+    for seed in 0..NUM_PROMPTS {
+        assert_eq!(send_prompt(&harness, seed).await.0, 0);
     }
-    assert_eq!(rig.node.indexed_blocks(), KNOWN as usize * 10, "what was given, not what was told");
-    for kind in 0..KNOWN {
-        assert!(ask_known(&rig, kind).await.0 >= 160);
+    assert_eq!(harness.node.indexed_blocks(), NUM_PROMPTS as usize * 10, "routed prompts are indexed");
+    for seed in 0..NUM_PROMPTS {
+        assert!(send_prompt(&harness, seed).await.0 >= 160);
     }
-    rig.end().await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_for_an_adapter_go_to_those_that_have_it_and_share_no_block_with_others() {
-    let rig = Rig::ready("adapters-none", TestModel::slow(1), 2).await;
-    let role =
-        WorkerRole { model: Arc::new(TestModel::slow(1)), engine: "test".to_owned(), count: 1, duty: Role::Both };
-    let engine = EngineManner { adapters: vec!["law".to_owned()], ..EngineManner::default() };
-    let options = NodeOptions { worker: Some(role), engine, ..NodeOptions::default() };
-    let has = Rig::begin("adapters-law", options, vec![rig.mesh.address().to_string()]).await;
-    within("ready", has.node.ready()).await;
-    eventually("all heard", || rig.node.heard() == 3).await;
-    let asked = |adapter: &str, kind| GenerateSpec { adapter: Some(adapter.to_owned()), ..spec(prompt(kind, 161), 2) };
-    for kind in 0..6 {
-        let stream = rig.generate(asked("law", kind)).await.expect("accepted");
+async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
+    let harness = TestNode::start_ready("adapters-none", TestModel::slow(1), 2).await;
+    let worker_config =
+        WorkerConfig { model: Arc::new(TestModel::slow(1)), engine: "test".to_owned(), count: 1, role: WorkerRole::Both };
+    let engine = EngineOptions { adapters: vec!["law".to_owned()], ..EngineOptions::default() };
+    let options = NodeOptions { worker: Some(worker_config), engine, ..NodeOptions::default() };
+    let adapter_node = TestNode::with_options("adapters-law", options, vec![harness.mesh.address().to_string()]).await;
+    with_timeout("ready", adapter_node.node.ready()).await;
+    eventually("all workers are synced", || harness.node.num_synced_workers() == 3).await;
+    let with_adapter = |adapter: &str, seed| GenerateSpec { adapter: Some(adapter.to_owned()), ..spec(prompt(seed, 161), 2) };
+    for seed in 0..6 {
+        let stream = harness.generate(with_adapter("law", seed)).await.expect("accepted");
         assert_eq!(stream.worker.node.as_str(), "adapters-law");
-        all(stream).await.expect("an answer");
+        collect_frames(stream).await.expect("completed");
     }
-    // The same prompt without the adapter finds nothing of it, wherever it goes; with it, all of it.
-    eventually("indexed", || rig.node.indexed_blocks() == 60).await;
+    // The same prompt misses the cache without the adapter and hits fully with it.
+    eventually("indexed", || harness.node.indexed_blocks() == 60).await;
     let cached = async |spec| {
-        let frames = rig.complete(spec).await.expect("an answer");
+        let frames = harness.complete(spec).await.expect("completed");
         frames.iter().filter_map(|frame| frame.cached_tokens).sum::<u32>()
     };
     assert_eq!(cached(spec(prompt(0, 161), 2)).await, 0);
-    assert_eq!(cached(asked("law", 0)).await, 160);
-    let nobody = rig.generate(asked("poems", 0)).await.map(drop).expect_err("nobody has it");
-    assert_eq!(nobody.to_string(), "the model `test` has no adapter `poems`; it has law");
-    has.end().await;
-    eventually("it is gone", || rig.node.heard() == 2).await;
-    let nobody = rig.generate(asked("law", 0)).await.map(drop).expect_err("nobody has it any more");
-    assert!(nobody.to_string().ends_with("it has none"), "{nobody}");
-    rig.end().await;
+    assert_eq!(cached(with_adapter("law", 0)).await, 160);
+    let error = harness.generate(with_adapter("poems", 0)).await.map(drop).expect_err("unknown adapter");
+    assert_eq!(error.to_string(), "the model `test` has no adapter `poems`; available adapters: law");
+    adapter_node.shutdown().await;
+    eventually("the adapter's worker is removed", || harness.node.num_synced_workers() == 2).await;
+    let error = harness.generate(with_adapter("law", 0)).await.map(drop).expect_err("the adapter is no longer served");
+    assert!(error.to_string().ends_with("no adapters are available"), "{error}");
+    harness.shutdown().await;
 }

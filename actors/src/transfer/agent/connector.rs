@@ -8,53 +8,53 @@ use std::time::Duration;
 use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::supervision::Unavailable;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::supervision::ActorUnavailable;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_engine::backend::KvMemory;
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
-use starling_kv_transport::Descriptor;
+use starling_kv_transport::RegionDescriptor;
 use starling_kv_transport::Session;
 use starling_kv_transport::TransferError;
-use starling_kv_transport::Ways;
-use starling_protocol::disagg::KvLink;
+use starling_kv_transport::TransportPreference;
+use starling_protocol::disagg::KvTransferRate;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::blocks::Place;
-use crate::engine_handle::handle::Port;
-use crate::transfer::lease::Party;
-use crate::transfer::lease::consumer::Wanted;
-use crate::transfer::lease::producer::Asked;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::blocks::KvPoolInfo;
+use crate::engine_handle::handle::EngineHandle;
+use crate::transfer::lease::TransferPeer;
+use crate::transfer::lease::consumer::ConsumerLeaseSpec;
+use crate::transfer::lease::producer::LeaseRequest;
 use super::lease_guards::ConsumerLease;
 use super::lease_guards::ProducerLease;
 use super::message::AgentMsg;
 
 /// Assumed bandwidth before the first transfer, in bytes per second: about 10 Gbit/s.
-const RATE_PRIOR: f64 = 1e9;
+const DEFAULT_BANDWIDTH: f64 = 1e9;
 
 /// Leases per KV pool, including those whose open or close message is still queued.
-const LEASE_PERMITS: usize = 4_096;
+const MAX_LEASES: usize = 4_096;
 
 /// Concurrent reads of offloaded prefixes per KV pool.
-const RAISES: usize = 8;
+const MAX_CONCURRENT_ONBOARDS: usize = 8;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The agent's configuration and address.
-pub(crate) struct AgentShared {
+pub(crate) struct TransferAgentHandle {
     pub(super) mesh: Mesh,
-    pub(super) ways: Ways,
+    pub(super) transports: TransportPreference,
     /// Most recently measured bandwidth in bytes per second, as `f64` bits.
-    rate: AtomicU64,
+    bandwidth: AtomicU64,
     handle: Handle<AgentMsg>,
 }
 
-impl AgentShared {
-    pub(crate) fn new(mesh: &Mesh, ways: Ways) -> Arc<Self> {
-        Arc::new(Self { mesh: mesh.clone(), ways, rate: AtomicU64::new(RATE_PRIOR.to_bits()), handle: Handle::new() })
+impl TransferAgentHandle {
+    pub(crate) fn new(mesh: &Mesh, transports: TransportPreference) -> Arc<Self> {
+        Arc::new(Self { mesh: mesh.clone(), transports, bandwidth: AtomicU64::new(DEFAULT_BANDWIDTH.to_bits()), handle: Handle::new() })
     }
 
     pub(crate) fn handle(&self) -> &Handle<AgentMsg> {
@@ -62,12 +62,12 @@ impl AgentShared {
     }
 
     /// Records a bandwidth measurement in bytes per second.
-    pub(crate) fn learn(&self, rate: f64) {
-        self.rate.store(rate.to_bits(), Ordering::Relaxed);
+    pub(crate) fn record_bandwidth(&self, bandwidth: f64) {
+        self.bandwidth.store(bandwidth.to_bits(), Ordering::Relaxed);
     }
 
     /// Returns a session to a peer's KV pool.
-    pub(crate) async fn session(&self, peer: Descriptor) -> Result<Arc<Session>, TransferError> {
+    pub(crate) async fn session(&self, peer: RegionDescriptor) -> Result<Arc<Session>, TransferError> {
         let connected = self.call(|reply| AgentMsg::Connect { peer: Box::new(peer), reply }).await;
         connected.map_err(|error| TransferError::Local(error.to_string()))?
     }
@@ -80,56 +80,56 @@ impl AgentShared {
     pub(super) async fn call<T: Send + 'static>(
         &self,
         message: impl FnOnce(RpcReplyPort<T>) -> AgentMsg,
-    ) -> Result<T, Unavailable> {
+    ) -> Result<T, ActorUnavailable> {
         self.handle.call(message, CALL_TIMEOUT).await
     }
 }
 
 /// Connects one engine's KV pool to the agent. A restarted worker creates a new connector.
-pub(crate) struct KvFace {
-    pub(crate) party: Party,
-    /// As in [`Place`].
-    pub(crate) layout: u64,
-    pub(crate) shape: Option<KvLayout>,
-    pub(crate) numbers: u64,
+pub(crate) struct KvConnector {
+    pub(crate) peer_id: TransferPeer,
+    /// See [`KvPoolInfo`] for the pool fields.
+    pub(crate) layout_digest: u64,
+    pub(crate) kv_layout: Option<KvLayout>,
+    pub(crate) numerics_digest: u64,
     pub(crate) memory: KvMemory,
-    pub(crate) lower: Option<TierReader>,
+    pub(crate) tier_reader: Option<TierReader>,
     /// Limits concurrent reads of offloaded prefixes.
-    pub(crate) raises: Semaphore,
-    pub(crate) port: Arc<Port>,
-    pub(crate) agent: Arc<AgentShared>,
+    pub(crate) onboard_permits: Semaphore,
+    pub(crate) engine: Arc<EngineHandle>,
+    pub(crate) agent: Arc<TransferAgentHandle>,
     lease_permits: Arc<Semaphore>,
 }
 
-impl KvFace {
-    pub(crate) fn new(party: Party, place: Place, port: Arc<Port>, agent: Arc<AgentShared>) -> Self {
-        let Place { layout, shape, numbers, memory, lower } = place;
-        let raises = Semaphore::new(RAISES);
-        let lease_permits = Arc::new(Semaphore::new(LEASE_PERMITS));
-        Self { party, layout, shape, numbers, memory, lower, raises, port, agent, lease_permits }
+impl KvConnector {
+    pub(crate) fn new(peer_id: TransferPeer, pool: KvPoolInfo, engine: Arc<EngineHandle>, agent: Arc<TransferAgentHandle>) -> Self {
+        let KvPoolInfo { layout_digest, kv_layout, numerics_digest, memory, tier_reader } = pool;
+        let onboard_permits = Semaphore::new(MAX_CONCURRENT_ONBOARDS);
+        let lease_permits = Arc::new(Semaphore::new(MAX_LEASES));
+        Self { peer_id, layout_digest, kv_layout, numerics_digest, memory, tier_reader, onboard_permits, engine, agent, lease_permits }
     }
 
     /// Returns the expected speed of transfers into this pool.
-    pub(crate) fn link(&self) -> KvLink {
-        let rate = f64::from_bits(self.agent.rate.load(Ordering::Relaxed));
-        KvLink { block_bytes: self.memory.block_bytes, bytes_per_ms: rate / 1e3 }
+    pub(crate) fn link_estimate(&self) -> KvTransferRate {
+        let bandwidth = f64::from_bits(self.agent.bandwidth.load(Ordering::Relaxed));
+        KvTransferRate { block_bytes: self.memory.block_bytes, bytes_per_ms: bandwidth / 1e3 }
     }
 
     /// Opens a producer lease for a peer's request.
-    pub(crate) async fn open(self: &Arc<Self>, request: Asked) -> Result<ProducerLease, Fault> {
+    pub(crate) async fn open_producer_lease(self: &Arc<Self>, request: LeaseRequest) -> Result<ProducerLease, RpcError> {
         let permit = self.lease_permit()?;
         let request = Box::new(request);
         self.agent.call(|reply| AgentMsg::OpenProducer { kv: self.clone(), request, permit, reply }).await?
     }
 
-    /// Opens a consumer lease. `reserved` must hold the slots listed in `wanted`.
-    pub(crate) async fn want(self: &Arc<Self>, wanted: Wanted, reserved: Blocks) -> Result<ConsumerLease, Fault> {
+    /// Opens a consumer lease. `reserved` must hold the slots listed in `spec`.
+    pub(crate) async fn open_consumer_lease(self: &Arc<Self>, spec: ConsumerLeaseSpec, reserved: BlockGuard) -> Result<ConsumerLease, RpcError> {
         let permit = self.lease_permit()?;
-        Ok(self.agent.call(|reply| AgentMsg::OpenConsumer { kv: self.clone(), wanted, reserved, permit, reply }).await?)
+        Ok(self.agent.call(|reply| AgentMsg::OpenConsumer { kv: self.clone(), spec, reserved, permit, reply }).await?)
     }
 
-    fn lease_permit(&self) -> Result<OwnedSemaphorePermit, Fault> {
+    fn lease_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
         let permit = self.lease_permits.clone().try_acquire_owned();
-        permit.map_err(|_| Fault::new(FaultKind::Overloaded, "too many open KV transfer leases"))
+        permit.map_err(|_| RpcError::new(RpcErrorKind::Overloaded, "too many open KV transfer leases"))
     }
 }

@@ -4,104 +4,105 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_cluster::supervision::Tasks;
+use starling_cluster::supervision::TaskSpawner;
 use starling_metrics::Metric;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::transfer::lease::End;
-use crate::transfer::lease::Limits;
-use crate::transfer::lease::Party;
-use crate::transfer::lease::TakerTicket;
-use crate::transfer::lease::consumer::Taker;
-use crate::transfer::lease::consumer::TakerEffect;
-use crate::transfer::lease::consumer::Wanted;
-use super::connector::KvFace;
-use super::inflight::Flight;
-use super::inflight::Leg;
-use super::inflight::fly;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::LeaseLimits;
+use crate::transfer::lease::TransferPeer;
+use crate::transfer::lease::ConsumerLeaseId;
+use crate::transfer::lease::consumer::ConsumerCore;
+use crate::transfer::lease::consumer::ConsumerEffect;
+use crate::transfer::lease::consumer::ConsumerLeaseSpec;
+use super::connector::KvConnector;
+use super::inflight::InflightTransfer;
+use super::inflight::TransferSource;
+use super::inflight::run_transfer;
 use super::lease_guards::ConsumerLease;
 use super::message::ConsumerOp;
-use super::message::News;
+use super::message::LeaseEvent;
 use super::message::TableId;
 
 /// Capacity of a lease's event channel. The last two slots are kept for `Ended` and `Settled`.
-const NEWS_MAX: usize = 8;
+const MAX_QUEUED_EVENTS: usize = 8;
 
 struct Entry {
-    producer: Party,
-    /// Shared with in-flight transfers, so the blocks stay reserved even if the agent fails during a write.
-    reserved: Arc<Blocks>,
+    producer: TransferPeer,
+    /// Shared with in-flight transfers, so the blocks stay reserved even if the agent fails during
+    /// a write.
+    reserved: Arc<BlockGuard>,
     /// Set once the producer has accepted the lease.
-    source: Option<Leg>,
-    events: mpsc::Sender<News>,
+    source: Option<TransferSource>,
+    events: mpsc::Sender<LeaseEvent>,
     progress: watch::Sender<usize>,
 }
 
-/// Drives a [`Taker`] and performs its effects. Dropping the table ends its leases.
+/// Drives a [`ConsumerCore`] and performs its effects. Dropping the table ends its leases.
 pub(super) struct ConsumerLeases {
     id: TableId,
-    pub(super) kv: Arc<KvFace>,
-    tasks: Tasks,
-    leases: Taker,
-    entries: HashMap<TakerTicket, Entry>,
+    pub(super) kv: Arc<KvConnector>,
+    tasks: TaskSpawner,
+    leases: ConsumerCore,
+    entries: HashMap<ConsumerLeaseId, Entry>,
 }
 
 impl ConsumerLeases {
-    pub(super) fn new(id: TableId, kv: Arc<KvFace>, tasks: Tasks) -> Self {
-        Self { id, kv, tasks, leases: Taker::new(Limits::default()), entries: HashMap::new() }
+    pub(super) fn new(id: TableId, kv: Arc<KvConnector>, tasks: TaskSpawner) -> Self {
+        Self { id, kv, tasks, leases: ConsumerCore::new(LeaseLimits::default()), entries: HashMap::new() }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.leases.open_tickets()
+        self.leases.num_leases()
     }
 
-    pub(super) fn open(&mut self, now: Duration, wanted: Wanted, reserved: Blocks, permit: OwnedSemaphorePermit) -> ConsumerLease {
-        let (event_tx, events) = mpsc::channel(NEWS_MAX);
+    pub(super) fn open(&mut self, now: Duration, spec: ConsumerLeaseSpec, reserved: BlockGuard, permit: OwnedSemaphorePermit) -> ConsumerLease {
+        let (event_tx, events) = mpsc::channel(MAX_QUEUED_EVENTS);
         let (progress_tx, progress) = watch::channel(0);
-        let producer = wanted.holder.clone();
-        let ticket = self.leases.want(now, wanted);
+        let producer = spec.producer.clone();
+        let lease_id = self.leases.open(now, spec);
         let entry = Entry { producer, reserved: Arc::new(reserved), source: None, events: event_tx, progress: progress_tx };
-        self.entries.insert(ticket, entry);
-        metrics::gauge!(Metric::TransferTickets.name(), "side" => "consumer").increment(1.0);
-        ConsumerLease { ticket, events, progress, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) }
+        self.entries.insert(lease_id, entry);
+        metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "consumer").increment(1.0);
+        ConsumerLease { lease_id, events, progress, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) }
     }
 
-    pub(super) fn handle(&mut self, now: Duration, ticket: TakerTicket, op: ConsumerOp) {
-        let Some(entry) = self.entries.get_mut(&ticket) else { return };
+    pub(super) fn handle(&mut self, now: Duration, lease_id: ConsumerLeaseId, op: ConsumerOp) {
+        let Some(entry) = self.entries.get_mut(&lease_id) else { return };
         let producer = entry.producer.clone();
         match op {
             ConsumerOp::Accepted { remote, route, reply } => {
-                if self.leases.accepted(now, ticket, remote).is_ok() {
-                    entry.source = Some(Leg { way: route, grants: Vec::new(), over: watch::Sender::new(false) });
+                if self.leases.on_accepted(now, lease_id, remote).is_ok() {
+                    entry.source = Some(TransferSource { route, grants: Vec::new(), cancel: watch::Sender::new(false) });
                     reply.send(()).ok();
                 }
             }
             ConsumerOp::Granted { remote, grant, mut blocks, reply } => {
                 let Some(source) = &mut entry.source else { return };
-                let wave = u32::try_from(source.grants.len()).unwrap_or(u32::MAX);
+                let grant_index = u32::try_from(source.grants.len()).unwrap_or(u32::MAX);
                 source.grants.push(grant);
-                blocks.iter_mut().for_each(|block| block.wave = wave);
-                if self.leases.granted(now, ticket, remote, &blocks).is_ok() {
+                blocks.iter_mut().for_each(|block| block.grant_index = grant_index);
+                if self.leases.on_granted(now, lease_id, remote, &blocks).is_ok() {
                     reply.send(()).ok();
                 }
             }
             ConsumerOp::Heartbeat { reply } => {
-                if self.leases.heard(now, ticket).is_ok() {
+                if self.leases.on_heartbeat(now, lease_id).is_ok() {
                     reply.send(()).ok();
                 }
             }
-            ConsumerOp::TransferFinished { pieces, result } => {
-                let effects = self.leases.landed(now, ticket, &pieces, result);
-                if let Some((received, _)) = self.leases.progress(ticket) {
+            ConsumerOp::TransferFinished { copies, result } => {
+                let effects = self.leases.on_transfer_finished(now, lease_id, &copies, result);
+                if let Some((received, _)) = self.leases.progress(lease_id) {
                     entry.progress.send_replace(received);
                 }
                 self.apply(effects);
             }
-            ConsumerOp::Close { end, .. } => {
-                let effects = self.leases.end(ticket, end);
+            ConsumerOp::Close { outcome, .. } => {
+                let effects = self.leases.close(lease_id, outcome);
                 self.apply(effects);
             }
         }
@@ -113,42 +114,44 @@ impl ConsumerLeases {
         self.apply(effects);
     }
 
-    /// Starts queued transfers from `producer` in deficit round-robin order, up to the per-peer limit.
-    fn start_transfers(&mut self, producer: &Party) {
-        while let Some((ticket, _, pieces)) = self.leases.next(producer) {
+    /// Starts queued transfers from `producer` in deficit round-robin order, up to the per-peer
+    /// limit.
+    fn start_transfers(&mut self, producer: &TransferPeer) {
+        while let Some((lease_id, _, copies)) = self.leases.next_transfer(producer) {
             // Only accepted leases have queued blocks.
-            let Some(Entry { source: Some(source), reserved, .. }) = self.entries.get(&ticket) else { continue };
-            let transfer = Flight::new(&self.kv, self.id, ticket, pieces, reserved.clone());
+            let Some(Entry { source: Some(source), reserved, .. }) = self.entries.get(&lease_id) else { continue };
+            let transfer = InflightTransfer::new(&self.kv, self.id, lease_id, copies, reserved.clone());
             // A rejected task is dropped, which reports the transfer as failed.
-            self.tasks.spawn(fly(transfer, source.clone()));
+            self.tasks.spawn(run_transfer(transfer, source.clone()));
         }
     }
 
-    /// Sending an event fails only if the lease guard was dropped. Undelivered blocks then return to the engine.
-    fn apply(&mut self, effects: Vec<TakerEffect>) {
+    /// Sending an event fails only if the lease guard was dropped. Undelivered blocks then return
+    /// to the engine.
+    fn apply(&mut self, effects: Vec<ConsumerEffect>) {
         for effect in effects {
             match effect {
-                TakerEffect::Renew { ticket } => {
-                    if let Some(entry) = self.entries.get(&ticket).filter(|entry| entry.events.capacity() > 2) {
-                        entry.events.try_send(News::Renew).ok();
+                ConsumerEffect::Renew { lease_id } => {
+                    if let Some(entry) = self.entries.get(&lease_id).filter(|entry| entry.events.capacity() > 2) {
+                        entry.events.try_send(LeaseEvent::Renew).ok();
                     }
                 }
-                TakerEffect::Ended { ticket, .. } => {
-                    let Some(entry) = self.entries.get(&ticket) else { continue };
+                ConsumerEffect::Ended { lease_id, .. } => {
+                    let Some(entry) = self.entries.get(&lease_id) else { continue };
                     if let Some(source) = &entry.source {
-                        source.over.send_replace(true);
+                        source.cancel.send_replace(true);
                     }
-                    entry.events.try_send(News::Ended).ok();
+                    entry.events.try_send(LeaseEvent::Ended).ok();
                 }
-                TakerEffect::Settled { ticket, end, ready, spare } => {
-                    let Some(entry) = self.entries.remove(&ticket) else { continue };
-                    record_end(end);
+                ConsumerEffect::Settled { lease_id, outcome, received, unused } => {
+                    let Some(entry) = self.entries.remove(&lease_id) else { continue };
+                    record_outcome(outcome);
                     // Every transfer released its reference before reporting its result.
                     let Some(mut reserved) = Arc::into_inner(entry.reserved) else { continue };
-                    let ready = reserved.split_front(ready.len());
-                    debug_assert_eq!(reserved.slots(), spare);
+                    let received = reserved.split_front(received.len());
+                    debug_assert_eq!(reserved.slots(), unused);
                     drop(reserved);
-                    entry.events.try_send(News::Settled { end, ready }).ok();
+                    entry.events.try_send(LeaseEvent::Settled { outcome, received }).ok();
                 }
             }
         }
@@ -157,11 +160,11 @@ impl ConsumerLeases {
 
 impl Drop for ConsumerLeases {
     fn drop(&mut self) {
-        self.entries.drain().for_each(|_| record_end(End::Broken));
+        self.entries.drain().for_each(|_| record_outcome(LeaseOutcome::Failed));
     }
 }
 
-fn record_end(end: End) {
-    metrics::gauge!(Metric::TransferTickets.name(), "side" => "consumer").decrement(1.0);
-    metrics::counter!(Metric::TransferEnded.name(), "side" => "consumer", "outcome" => end.label()).increment(1);
+fn record_outcome(outcome: LeaseOutcome) {
+    metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "consumer").decrement(1.0);
+    metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "consumer", "outcome" => outcome.label()).increment(1);
 }

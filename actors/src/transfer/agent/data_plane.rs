@@ -8,9 +8,9 @@ use std::sync::Arc;
 use ractor::ActorRef;
 use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::Tasks;
+use starling_cluster::supervision::TaskSpawner;
 use starling_engine::backend::KvMemory;
-use starling_kv_transport::Descriptor;
+use starling_kv_transport::RegionDescriptor;
 use starling_kv_transport::Fabric;
 use starling_kv_transport::FabricConfig;
 use starling_kv_transport::GrantToken;
@@ -20,27 +20,27 @@ use starling_kv_transport::RegionId;
 use starling_kv_transport::Session;
 use starling_kv_transport::TransferError;
 use starling_kv_transport::TransportKind;
-use starling_kv_transport::Ways;
+use starling_kv_transport::TransportPreference;
 
 use super::message::AgentMsg;
 
 /// Size at which the session cache is cleared. Leases keep the sessions that they are using.
-const SESSIONS_MAX: usize = 1_024;
+const MAX_SESSIONS: usize = 1_024;
 
-pub(super) struct AgentFace {
+pub(super) struct DataPlane {
     pub(super) fabric: Arc<Fabric>,
     regions: Vec<(Region, RegionId)>,
     sessions: HashMap<(HostId, RegionId), Arc<Session>>,
 }
 
-impl AgentFace {
-    pub(super) fn start(mesh: &Mesh, ways: &Ways) -> Result<Self, TransferError> {
-        Ok(Self { fabric: Arc::new(start_fabric(mesh, ways)?), regions: Vec::new(), sessions: HashMap::new() })
+impl DataPlane {
+    pub(super) fn start(mesh: &Mesh, preference: &TransportPreference) -> Result<Self, TransferError> {
+        Ok(Self { fabric: Arc::new(start_fabric(mesh, preference)?), regions: Vec::new(), sessions: HashMap::new() })
     }
 
     /// Returns the descriptor of a local KV pool, registering the pool on first use.
-    pub(super) fn describe(&mut self, memory: &KvMemory, layout: u64) -> Result<Descriptor, TransferError> {
-        if let Some((_, id)) = self.regions.iter().find(|(region, _)| region.same(&memory.region)) {
+    pub(super) fn describe(&mut self, memory: &KvMemory, layout: u64) -> Result<RegionDescriptor, TransferError> {
+        if let Some((_, id)) = self.regions.iter().find(|(region, _)| region.ptr_eq(&memory.region)) {
             return self.fabric.describe(*id, layout);
         }
         let id = self.fabric.register(&memory.region)?;
@@ -48,12 +48,13 @@ impl AgentFace {
         self.fabric.describe(id, layout)
     }
 
-    /// Replies with a cached session, or connects on a blocking thread and reports the new session to `agent`.
+    /// Replies with a cached session, or connects on a blocking thread and reports the new session
+    /// to `agent`.
     pub(super) fn connect(
         &self,
-        peer: Descriptor,
+        peer: RegionDescriptor,
         reply: RpcReplyPort<Result<Arc<Session>, TransferError>>,
-        tasks: &Tasks,
+        tasks: &TaskSpawner,
         agent: ActorRef<AgentMsg>,
     ) {
         let region = peer.region;
@@ -63,10 +64,10 @@ impl AgentFace {
         }
         let fabric = self.fabric.clone();
         tasks.spawn(async move {
-            let connected = tokio::task::spawn_blocking(move || fabric.choose(&peer).map(Arc::new)).await;
+            let connected = tokio::task::spawn_blocking(move || fabric.connect_fastest(&peer).map(Arc::new)).await;
             let connected = connected.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
             if let Ok(session) = &connected {
-                tracing::info!(transport = %session.kind(), "a way to another worker's memory");
+                tracing::info!(transport = %session.kind(), "opened KV transport session to peer");
                 agent.send_message(AgentMsg::Connected { region, session: session.clone() }).ok();
             }
             reply.send(connected).ok();
@@ -74,7 +75,7 @@ impl AgentFace {
     }
 
     pub(super) fn cache_session(&mut self, region: RegionId, session: Arc<Session>) {
-        if self.sessions.len() >= SESSIONS_MAX {
+        if self.sessions.len() >= MAX_SESSIONS {
             self.sessions.clear();
         }
         self.sessions.insert((session.peer(), region), session);
@@ -85,27 +86,27 @@ impl AgentFace {
     }
 }
 
-/// The data plane on the address of the mesh, or on all addresses where that one is not this machine's own.
-fn start_fabric(mesh: &Mesh, ways: &Ways) -> Result<Fabric, TransferError> {
+/// Starts the transports on the mesh address, or on all interfaces if that address cannot be bound.
+fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric, TransferError> {
     let config = FabricConfig {
         epoch: mesh.incarnation().0,
         advertise: Some(mesh.address().ip()),
-        transports: ways.kinds(mesh.address().ip().is_loopback()),
-        ucx: ways.ucx.clone(),
+        transports: preference.kinds(mesh.address().ip().is_loopback()),
+        ucx: preference.ucx.clone(),
         ..FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))
     };
     let listen = SocketAddr::new(mesh.address().ip(), 0);
-    let asked = config.transports.contains(&TransportKind::Ucx);
+    let ucx_requested = config.transports.contains(&TransportKind::Ucx);
     let fabric = Fabric::start(FabricConfig { listen: Some(listen), ..config.clone() }).or_else(|_| {
-        let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        Fabric::start(FabricConfig { listen: Some(any), ..config })
+        let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        Fabric::start(FabricConfig { listen: Some(wildcard), ..config })
     })?;
-    match fabric.ucx() {
-        Ok(version) => tracing::info!(version, "KV blocks can move through UCX"),
-        Err(reason) if asked && ways.only.is_some() => {
-            tracing::warn!(reason, "no UCX here, and nothing else is allowed")
+    match fabric.ucx_version() {
+        Ok(version) => tracing::info!(version, "UCX is available for KV transfer"),
+        Err(reason) if ucx_requested && preference.forced.is_some() => {
+            tracing::warn!(reason, "UCX is unavailable and no other KV transport is enabled")
         }
-        Err(reason) if asked => tracing::info!(reason, "no UCX here; KV blocks move without it"),
+        Err(reason) if ucx_requested => tracing::info!(reason, "UCX is unavailable; falling back to other KV transports"),
         Err(_) => {}
     }
     Ok(fabric)

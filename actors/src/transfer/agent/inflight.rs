@@ -1,7 +1,8 @@
-//! One transfer: some blocks of one ticket, from a holder's memory into room that is reserved here.
+//! Copies granted blocks from a producer's pool into locally reserved blocks.
 //!
-//! Called by [`super::consumer_leases`]; calls a session. A [`Flight`] is held by the transfer's task and by every batch of it; the
-//! last of them to let go lands it. So a task that is aborted lands its flight only when no transport writes any more.
+//! The transfer task and its batches share an [`InflightTransfer`], which reports the result when
+//! the last reference is dropped. An aborted task therefore releases no block that a transport is
+//! still writing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,140 +15,140 @@ use starling_kv_transport::Checksums;
 use starling_kv_transport::Direction;
 use starling_kv_transport::GrantToken;
 use starling_kv_transport::Page;
-use starling_kv_transport::Refusal;
+use starling_kv_transport::PeerRejection;
 use starling_kv_transport::TransferError;
 use starling_metrics::Metric;
 use tokio::sync::watch;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::transfer::lease::End;
-use crate::transfer::lease::TakerTicket;
-use crate::transfer::lease::consumer::Piece;
-use super::connector::KvFace;
-use super::layout_conversion::Reorder;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::ConsumerLeaseId;
+use crate::transfer::lease::consumer::BlockCopy;
+use super::connector::KvConnector;
+use super::layout_conversion::LayoutConverter;
 use super::message::AgentMsg;
 use super::message::ConsumerOp;
 use super::message::TableId;
-use super::message::Way;
+use super::message::TransferRoute;
 
-/// How long a transfer may take beside what its bytes need at 64 MiB/s.
-const SLACK: Duration = Duration::from_millis(1_500);
+/// A batch times out after this period plus its transfer time at 64 MiB/s.
+const BASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The remote side of a lease's transfers.
 #[derive(Debug, Clone)]
-pub(super) struct Leg {
-    pub(super) way: Way,
+pub(super) struct TransferSource {
+    pub(super) route: TransferRoute,
     pub(super) grants: Vec<GrantToken>,
     /// Set to cancel the transfers.
-    pub(super) over: watch::Sender<bool>,
+    pub(super) cancel: watch::Sender<bool>,
 }
 
 /// Keeps the destination blocks reserved, and reports the result to the agent when dropped.
-pub(super) struct Flight {
-    kv: Arc<KvFace>,
+pub(super) struct InflightTransfer {
+    kv: Arc<KvConnector>,
     table: TableId,
-    ticket: TakerTicket,
-    pieces: Vec<Piece>,
-    reserved: Option<Arc<Blocks>>,
+    lease_id: ConsumerLeaseId,
+    copies: Vec<BlockCopy>,
+    reserved: Option<Arc<BlockGuard>>,
     /// Unset if the task was aborted.
-    result: OnceLock<Result<(), End>>,
+    result: OnceLock<Result<(), LeaseOutcome>>,
 }
 
-impl Flight {
-    pub(super) fn new(kv: &Arc<KvFace>, table: TableId, ticket: TakerTicket, pieces: Vec<Piece>, reserved: Arc<Blocks>) -> Arc<Self> {
-        Arc::new(Self { kv: kv.clone(), table, ticket, pieces, reserved: Some(reserved), result: OnceLock::new() })
+impl InflightTransfer {
+    pub(super) fn new(kv: &Arc<KvConnector>, table: TableId, lease_id: ConsumerLeaseId, copies: Vec<BlockCopy>, reserved: Arc<BlockGuard>) -> Arc<Self> {
+        Arc::new(Self { kv: kv.clone(), table, lease_id, copies, reserved: Some(reserved), result: OnceLock::new() })
     }
 }
 
-impl Drop for Flight {
+impl Drop for InflightTransfer {
     fn drop(&mut self) {
         // Release first: the agent needs sole ownership of the blocks to settle the lease.
         drop(self.reserved.take());
-        let result = self.result.take().unwrap_or(Err(End::Broken));
-        let op = ConsumerOp::TransferFinished { pieces: std::mem::take(&mut self.pieces), result };
-        self.kv.agent.cast(AgentMsg::Consumer { table: self.table, ticket: self.ticket, op });
+        let result = self.result.take().unwrap_or(Err(LeaseOutcome::Failed));
+        let op = ConsumerOp::TransferFinished { copies: std::mem::take(&mut self.copies), result };
+        self.kv.agent.cast(AgentMsg::Consumer { table: self.table, lease_id: self.lease_id, op });
     }
 }
 
-/// Brings the pieces of a flight.
-pub(super) async fn fly(flight: Arc<Flight>, leg: Leg) {
-    let mut outcome = bring(&flight, &leg).await;
-    if let (Ok(()), Some(theirs)) = (&outcome, leg.way.order) {
-        outcome = reorder(&flight, theirs).await;
+/// Copies the blocks, converts their layout if needed and records the result.
+pub(super) async fn run_transfer(inflight: Arc<InflightTransfer>, source: TransferSource) {
+    let mut outcome = copy_blocks(&inflight, &source).await;
+    if let (Ok(()), Some(remote_layout)) = (&outcome, source.route.convert_from) {
+        outcome = convert_layout(&inflight, remote_layout).await;
     }
     let result = outcome.map_err(|error| {
-        tracing::debug!(ticket = ?flight.ticket, %error, "blocks were not brought");
-        if matches!(error, TransferError::PeerGone | TransferError::Unreachable(_) | TransferError::Timeout) {
-            flight.kv.agent.cast(AgentMsg::SessionFailed { host: leg.way.session.peer(), region: leg.way.region });
+        tracing::debug!(lease_id = ?inflight.lease_id, %error, "KV block transfer failed");
+        if matches!(error, TransferError::PeerDisconnected | TransferError::Unreachable(_) | TransferError::Timeout) {
+            inflight.kv.agent.cast(AgentMsg::SessionFailed { host: source.route.session.peer(), region: source.route.region });
         }
-        reason(&error)
+        outcome_for_error(&error)
     });
-    flight.result.get_or_init(|| result);
+    inflight.result.get_or_init(|| result);
 }
 
-async fn bring(flight: &Arc<Flight>, leg: &Leg) -> Result<(), TransferError> {
-    let transport = leg.way.session.kind().name();
-    for batch in batches(flight, leg) {
+async fn copy_blocks(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> Result<(), TransferError> {
+    let transport = source.route.session.kind().name();
+    for batch in build_batches(inflight, source) {
         let bytes = batch.bytes();
-        let transfer = leg.way.session.post(batch);
-        let mut over = leg.over.subscribe();
+        let transfer = source.route.session.submit(batch);
+        let mut cancel = source.cancel.subscribe();
         let outcome = tokio::select! {
             biased;
-            _ = over.wait_for(|over| *over) => Err(TransferError::Cancelled),
+            _ = cancel.wait_for(|cancel| *cancel) => Err(TransferError::Cancelled),
             outcome = transfer => outcome,
         };
-        let done = outcome?;
+        let completion = outcome?;
         metrics::counter!(Metric::TransferBytes.name(), "transport" => transport).increment(bytes);
-        metrics::histogram!(Metric::TransferSeconds.name(), "transport" => transport).record(done.took.as_secs_f64());
-        if let Some(rate) = leg.way.session.bandwidth() {
-            metrics::gauge!(Metric::TransferRate.name(), "transport" => transport).set(rate);
-            flight.kv.agent.learn(rate);
+        metrics::histogram!(Metric::TransferDurationSeconds.name(), "transport" => transport).record(completion.elapsed.as_secs_f64());
+        if let Some(rate) = source.route.session.bandwidth() {
+            metrics::gauge!(Metric::TransferBytesPerSecond.name(), "transport" => transport).set(rate);
+            inflight.kv.agent.record_bandwidth(rate);
         }
     }
     Ok(())
 }
 
-/// Puts what came, verified as it was sent, into the order of this worker. No runtime thread waits for it; the blocks are the
-/// flight's alone until it lands.
-async fn reorder(flight: &Arc<Flight>, theirs: KvLayout) -> Result<(), TransferError> {
-    let flight = flight.clone();
-    let work = move || {
-        let kv = &flight.kv;
-        let ours = kv.shape.ok_or_else(|| TransferError::Local("the own layout is not known".to_owned()))?;
-        let mut blocks = Reorder::new(&kv.memory, theirs, ours);
-        flight.pieces.iter().try_for_each(|piece| blocks.turn(piece.to))?;
-        metrics::counter!(Metric::TransferConverted.name()).increment(flight.pieces.len() as u64);
+/// Converts verified blocks to the local layout on a blocking thread. The transfer has exclusive
+/// access to them until it is dropped.
+async fn convert_layout(inflight: &Arc<InflightTransfer>, remote_layout: KvLayout) -> Result<(), TransferError> {
+    let inflight = inflight.clone();
+    let convert = move || {
+        let kv = &inflight.kv;
+        let local_layout = kv.kv_layout.ok_or_else(|| TransferError::Local("local KV layout is unknown".to_owned()))?;
+        let mut converter = LayoutConverter::new(&kv.memory, remote_layout, local_layout);
+        inflight.copies.iter().try_for_each(|copy| converter.convert_block(copy.destination))?;
+        metrics::counter!(Metric::TransferConvertedBlocks.name()).increment(inflight.copies.len() as u64);
         Ok(())
     };
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())))
+    tokio::task::spawn_blocking(convert).await.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())))
 }
 
-/// One batch for each grant that the pieces lie under.
-fn batches(flight: &Arc<Flight>, leg: &Leg) -> Vec<Batch> {
-    let len = flight.kv.memory.block_bytes;
-    let mut waves: BTreeMap<u32, (Vec<Page>, Vec<u64>)> = BTreeMap::new();
-    for piece in &flight.pieces {
-        let (local, remote) = (u64::from(piece.to.0) * len, u64::from(piece.granted.slot.0) * len);
-        let (pages, sums) = waves.entry(piece.granted.wave).or_default();
+/// Builds one batch per grant.
+fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> Vec<Batch> {
+    let len = inflight.kv.memory.block_bytes;
+    let mut by_grant: BTreeMap<u32, (Vec<Page>, Vec<u64>)> = BTreeMap::new();
+    for copy in &inflight.copies {
+        let (local, remote) = (u64::from(copy.destination.0) * len, u64::from(copy.granted.slot.0) * len);
+        let (pages, checksums) = by_grant.entry(copy.granted.grant_index).or_default();
         pages.push(Page { local, remote, len: u32::try_from(len).unwrap_or(u32::MAX) });
-        sums.push(piece.granted.checksum);
+        checksums.push(copy.granted.checksum);
     }
-    let batch = |(wave, (pages, sums)): (u32, (Vec<Page>, Vec<u64>))| {
-        let grant = *leg.grants.get(wave as usize)?;
+    let batch = |(grant_index, (pages, checksums)): (u32, (Vec<Page>, Vec<u64>))| {
+        let grant = *source.grants.get(grant_index as usize)?;
         let bytes = len * pages.len() as u64;
-        let batch = Batch::new(Direction::Pull, &flight.kv.memory.region, leg.way.region, pages, grant);
-        let deadline = SLACK + Duration::from_millis(bytes.saturating_mul(1_000) >> 26);
-        Some(batch.with_checksums(Checksums::Pages(sums)).within(deadline).holding(flight.clone()))
+        let batch = Batch::new(Direction::Pull, &inflight.kv.memory.region, source.route.region, pages, grant);
+        let deadline = BASE_TIMEOUT + Duration::from_millis(bytes.saturating_mul(1_000) >> 26);
+        Some(batch.with_checksums(Checksums::Pages(checksums)).with_timeout(deadline).with_guard(inflight.clone()))
     };
-    waves.into_iter().filter_map(batch).collect()
+    by_grant.into_iter().filter_map(batch).collect()
 }
 
-fn reason(error: &TransferError) -> End {
+fn outcome_for_error(error: &TransferError) -> LeaseOutcome {
     match error {
-        TransferError::Checksum { .. } => End::Corrupt,
-        TransferError::Refused(Refusal::Expired) => End::Expired,
-        TransferError::PeerGone | TransferError::Unreachable(_) => End::PeerGone,
-        TransferError::Cancelled => End::Aborted,
-        _ => End::Broken,
+        TransferError::Checksum { .. } => LeaseOutcome::Corrupt,
+        TransferError::Rejected(PeerRejection::Expired) => LeaseOutcome::Expired,
+        TransferError::PeerDisconnected | TransferError::Unreachable(_) => LeaseOutcome::PeerLost,
+        TransferError::Cancelled => LeaseOutcome::Aborted,
+        _ => LeaseOutcome::Failed,
     }
 }

@@ -3,93 +3,93 @@
 use std::sync::Arc;
 
 use ractor::RpcReplyPort;
-use starling_kv_transport::Descriptor;
+use starling_kv_transport::RegionDescriptor;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 
-use crate::transfer::lease::End;
-use crate::transfer::lease::HolderTicket;
-use crate::transfer::lease::NotOpen;
-use crate::transfer::lease::TakerTicket;
-use super::connector::AgentShared;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::ProducerLeaseId;
+use crate::transfer::lease::LeaseClosed;
+use crate::transfer::lease::ConsumerLeaseId;
+use super::connector::TransferAgentHandle;
 use super::message::AgentMsg;
 use super::message::ConsumerOp;
-use super::message::News;
+use super::message::LeaseEvent;
 use super::message::ProducerOp;
 use super::message::TableId;
 
 /// A lease under which a peer reads local blocks.
 pub(crate) struct ProducerLease {
-    pub(crate) ticket: HolderTicket,
+    pub(crate) lease_id: ProducerLeaseId,
     /// Address of the local KV pool.
-    pub(crate) memory: Descriptor,
-    pub(super) end: watch::Receiver<Option<End>>,
-    pub(super) agent: Arc<AgentShared>,
+    pub(crate) memory: RegionDescriptor,
+    pub(super) outcome: watch::Receiver<Option<LeaseOutcome>>,
+    pub(super) agent: Arc<TransferAgentHandle>,
     pub(super) table: TableId,
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl ProducerLease {
     /// Resolves when the agent ends the lease.
-    pub(crate) async fn ended(&self) -> End {
-        self.end.clone().wait_for(Option::is_some).await.ok().and_then(|end| *end).unwrap_or(End::Broken)
+    pub(crate) async fn ended(&self) -> LeaseOutcome {
+        self.outcome.clone().wait_for(Option::is_some).await.ok().and_then(|outcome| *outcome).unwrap_or(LeaseOutcome::Failed)
     }
 
     /// Sends an operation to the agent and waits for its result.
-    pub(crate) async fn call<T: Send + 'static>(&self, op: impl FnOnce(RpcReplyPort<T>) -> ProducerOp) -> Result<T, NotOpen> {
-        self.agent.call(|reply| self.message(op(reply))).await.map_err(|_| NotOpen)
+    pub(crate) async fn call<T: Send + 'static>(&self, op: impl FnOnce(RpcReplyPort<T>) -> ProducerOp) -> Result<T, LeaseClosed> {
+        self.agent.call(|reply| self.message(op(reply))).await.map_err(|_| LeaseClosed)
     }
 
     /// Closes the lease. Later calls have no effect.
-    pub(crate) fn close(&mut self, end: End) {
+    pub(crate) fn close(&mut self, outcome: LeaseOutcome) {
         if let Some(permit) = self.permit.take() {
-            self.agent.cast(self.message(ProducerOp::Close { end, _permit: permit }));
+            self.agent.cast(self.message(ProducerOp::Close { outcome, _permit: permit }));
         }
     }
 
     fn message(&self, op: ProducerOp) -> AgentMsg {
-        AgentMsg::Producer { table: self.table, ticket: self.ticket, op }
+        AgentMsg::Producer { table: self.table, lease_id: self.lease_id, op }
     }
 }
 
 impl Drop for ProducerLease {
     fn drop(&mut self) {
-        self.close(End::PeerGone);
+        self.close(LeaseOutcome::PeerLost);
     }
 }
 
 /// A lease under which a peer's blocks are pulled into the local pool.
 pub(crate) struct ConsumerLease {
-    pub(crate) ticket: TakerTicket,
-    pub(crate) events: mpsc::Receiver<News>,
+    pub(crate) lease_id: ConsumerLeaseId,
+    pub(crate) events: mpsc::Receiver<LeaseEvent>,
     /// Number of leading blocks received and verified.
     pub(crate) progress: watch::Receiver<usize>,
-    pub(super) agent: Arc<AgentShared>,
+    pub(super) agent: Arc<TransferAgentHandle>,
     pub(super) table: TableId,
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl ConsumerLease {
     /// Sends an operation to the agent and waits for its result.
-    pub(crate) async fn call<T: Send + 'static>(&self, op: impl FnOnce(RpcReplyPort<T>) -> ConsumerOp) -> Result<T, NotOpen> {
-        self.agent.call(|reply| self.message(op(reply))).await.map_err(|_| NotOpen)
+    pub(crate) async fn call<T: Send + 'static>(&self, op: impl FnOnce(RpcReplyPort<T>) -> ConsumerOp) -> Result<T, LeaseClosed> {
+        self.agent.call(|reply| self.message(op(reply))).await.map_err(|_| LeaseClosed)
     }
 
     /// Closes the lease. Later calls have no effect.
-    pub(crate) fn close(&mut self, end: End) {
+    pub(crate) fn close(&mut self, outcome: LeaseOutcome) {
         if let Some(permit) = self.permit.take() {
-            self.agent.cast(self.message(ConsumerOp::Close { end, _permit: permit }));
+            self.agent.cast(self.message(ConsumerOp::Close { outcome, _permit: permit }));
         }
     }
 
     fn message(&self, op: ConsumerOp) -> AgentMsg {
-        AgentMsg::Consumer { table: self.table, ticket: self.ticket, op }
+        AgentMsg::Consumer { table: self.table, lease_id: self.lease_id, op }
     }
 }
 
 impl Drop for ConsumerLease {
     fn drop(&mut self) {
-        self.close(End::Aborted);
+        self.close(LeaseOutcome::Aborted);
     }
 }

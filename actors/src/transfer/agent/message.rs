@@ -1,8 +1,8 @@
 //! Messages to and from the transfer agent.
 //!
-//! The mailbox is bounded by its senders. A lease holds a permit from its open message until its close message is
-//! handled, and awaits each reply before sending the next request. Transfers and connection attempts are started by
-//! the agent itself and report only their outcome.
+//! The mailbox is bounded by its senders. A lease holds a permit from its open message until its
+//! close message is handled, and awaits each reply before sending the next request. Transfers and
+//! connection attempts are started by the agent itself and report only their outcome.
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
 use ractor::RpcReplyPort;
-use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::AttemptId;
 use starling_kv::layout::KvLayout;
-use starling_kv_transport::Descriptor;
+use starling_kv_transport::RegionDescriptor;
 use starling_kv_transport::GrantToken;
 use starling_kv_transport::HostId;
 use starling_kv_transport::RegionId;
@@ -21,20 +21,21 @@ use starling_kv_transport::Session;
 use starling_kv_transport::TransferError;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::transfer::lease::End;
-use crate::transfer::lease::Granted;
-use crate::transfer::lease::HolderTicket;
-use crate::transfer::lease::TakerTicket;
-use crate::transfer::lease::consumer::Piece;
-use crate::transfer::lease::consumer::Wanted;
-use crate::transfer::lease::producer::Asked;
-use crate::transfer::lease::producer::Word;
-use super::connector::KvFace;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::GrantedBlock;
+use crate::transfer::lease::ProducerLeaseId;
+use crate::transfer::lease::ConsumerLeaseId;
+use crate::transfer::lease::consumer::BlockCopy;
+use crate::transfer::lease::consumer::ConsumerLeaseSpec;
+use crate::transfer::lease::producer::LeaseRequest;
+use crate::transfer::lease::producer::LeaseOp;
+use super::connector::KvConnector;
 use super::lease_guards::ConsumerLease;
 use super::lease_guards::ProducerLease;
 
-/// Identifies a lease table. IDs are never reused, so messages from before an agent restart match no table.
+/// Identifies a lease table. IDs are never reused, so messages from before an agent restart match
+/// no table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct TableId(u64);
 
@@ -48,25 +49,25 @@ impl TableId {
 pub(crate) enum AgentMsg {
     /// Opens a lease on local blocks for a peer.
     OpenProducer {
-        kv: Arc<KvFace>,
-        request: Box<Asked>,
+        kv: Arc<KvConnector>,
+        request: Box<LeaseRequest>,
         permit: OwnedSemaphorePermit,
-        reply: RpcReplyPort<Result<ProducerLease, Fault>>,
+        reply: RpcReplyPort<Result<ProducerLease, RpcError>>,
     },
     /// Updates a producer lease.
-    Producer { table: TableId, ticket: HolderTicket, op: ProducerOp },
+    Producer { table: TableId, lease_id: ProducerLeaseId, op: ProducerOp },
     /// Opens a lease that pulls a peer's blocks into `reserved`.
     OpenConsumer {
-        kv: Arc<KvFace>,
-        wanted: Wanted,
-        reserved: Blocks,
+        kv: Arc<KvConnector>,
+        spec: ConsumerLeaseSpec,
+        reserved: BlockGuard,
         permit: OwnedSemaphorePermit,
         reply: RpcReplyPort<ConsumerLease>,
     },
     /// Updates a consumer lease.
-    Consumer { table: TableId, ticket: TakerTicket, op: ConsumerOp },
+    Consumer { table: TableId, lease_id: ConsumerLeaseId, op: ConsumerOp },
     /// Returns the cached session to a peer's KV pool, or connects in the background.
-    Connect { peer: Box<Descriptor>, reply: RpcReplyPort<Result<Arc<Session>, TransferError>> },
+    Connect { peer: Box<RegionDescriptor>, reply: RpcReplyPort<Result<Arc<Session>, TransferError>> },
     /// Caches a new session.
     Connected { region: RegionId, session: Arc<Session> },
     /// Evicts a failed session, so that the next lease reconnects.
@@ -83,48 +84,47 @@ impl ractor::Message for AgentMsg {}
 /// An operation on a producer lease. On failure the reply port is dropped.
 pub(crate) enum ProducerOp {
     /// Grants read access to blocks and keeps them pinned until the lease ends.
-    Grant { pins: Blocks, reply: RpcReplyPort<GrantToken> },
+    Grant { pins: BlockGuard, reply: RpcReplyPort<GrantToken> },
     /// Applies a renewal, cutover, completion or abort sent by the consumer.
-    Apply { attempt: AttemptId, op: Word, reply: RpcReplyPort<()> },
+    Apply { attempt: AttemptId, op: LeaseOp, reply: RpcReplyPort<()> },
     /// Revokes the grants and unpins the blocks.
-    Close { end: End, _permit: OwnedSemaphorePermit },
+    Close { outcome: LeaseOutcome, _permit: OwnedSemaphorePermit },
 }
 
 /// An operation on a consumer lease. On failure the reply port is dropped.
 pub(crate) enum ConsumerOp {
     /// Records that the producer accepted the lease.
-    Accepted { remote: HolderTicket, route: Way, reply: RpcReplyPort<()> },
+    Accepted { remote: ProducerLeaseId, route: TransferRoute, reply: RpcReplyPort<()> },
     /// Queues granted blocks for transfer.
-    Granted { remote: HolderTicket, grant: GrantToken, blocks: Vec<Granted>, reply: RpcReplyPort<()> },
+    Granted { remote: ProducerLeaseId, grant: GrantToken, blocks: Vec<GrantedBlock>, reply: RpcReplyPort<()> },
     /// Extends the lease after a heartbeat from the producer.
     Heartbeat { reply: RpcReplyPort<()> },
     /// Records the result of a transfer that no longer accesses its blocks.
-    TransferFinished { pieces: Vec<Piece>, result: Result<(), End> },
+    TransferFinished { copies: Vec<BlockCopy>, result: Result<(), LeaseOutcome> },
     /// Cancels outstanding transfers. The lease settles when the last one has finished.
-    Close { end: End, _permit: OwnedSemaphorePermit },
+    Close { outcome: LeaseOutcome, _permit: OwnedSemaphorePermit },
 }
 
-/// What a taker's task is told of its ticket.
+/// An event from the agent to a consumer task.
 #[derive(Debug)]
-pub(crate) enum News {
-    /// Tell the holder that it is still wanted.
+pub(crate) enum LeaseEvent {
+    /// A renewal must be sent to the producer.
     Renew,
-    /// It is over; what is under way comes back first.
+    /// The lease has ended. `Settled` follows once in-flight transfers finish.
     Ended,
-    /// Nothing is under way any more.
+    /// No transfer accesses the blocks any more.
     Settled {
-        /// How it ended.
-        end: End,
-        /// What came, from the first wanted block on.
-        ready: Blocks,
+        outcome: LeaseOutcome,
+        /// Contiguous verified blocks, starting at the first requested one.
+        received: BlockGuard,
     },
 }
 
-/// How a ticket's blocks come.
+/// The transport session and remote pool that a lease reads from.
 #[derive(Debug, Clone)]
-pub(crate) struct Way {
+pub(crate) struct TransferRoute {
     pub(crate) session: Arc<Session>,
     pub(crate) region: RegionId,
-    /// Their layout there, when it has another order.
-    pub(crate) order: Option<KvLayout>,
+    /// The producer's layout, if its dimension order differs from the local one.
+    pub(crate) convert_from: Option<KvLayout>,
 }

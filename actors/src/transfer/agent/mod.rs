@@ -1,10 +1,10 @@
 //! The transfer agent: one actor per node that owns all KV leases and transport sessions.
 //!
-//! [`AgentMsg`] lists its operations. Block data never passes through the mailbox: transports copy it directly
-//! between KV pools.
+//! [`AgentMsg`] lists its operations. Block data never passes through the mailbox: transports copy
+//! it directly between KV pools.
 //!
-//! If the agent fails, all leases end and requests recompute the missing blocks. Pinned and reserved blocks return
-//! to their engines once the transports have stopped using them.
+//! If the agent fails, all leases end and requests recompute the missing blocks. Pinned and
+//! reserved blocks return to their engines once the transports have stopped using them.
 
 pub(super) mod connector;
 mod consumer_leases;
@@ -24,22 +24,22 @@ use ractor::Actor;
 use ractor::ActorProcessingErr;
 use ractor::ActorRef;
 use starling_cluster::supervision::TaskOwner;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-use connector::AgentShared;
-use connector::KvFace;
+use connector::TransferAgentHandle;
+use connector::KvConnector;
 use consumer_leases::ConsumerLeases;
-use data_plane::AgentFace;
+use data_plane::DataPlane;
 use message::AgentMsg;
 use message::TableId;
 use producer_leases::ProducerLeases;
 
 /// Interval between lease expiry checks.
-const SWEEP: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent transfers and connection attempts.
-const TASKS_MAX: usize = 16_384;
+const MAX_TASKS: usize = 16_384;
 
 pub(crate) struct TransferAgent;
 
@@ -47,22 +47,22 @@ pub(crate) struct TransferAgent;
 pub(crate) struct AgentState {
     producers: HashMap<TableId, ProducerLeases>,
     consumers: HashMap<TableId, ConsumerLeases>,
-    data_plane: AgentFace,
+    data_plane: DataPlane,
     tasks: TaskOwner,
     started: Instant,
 }
 
 impl AgentState {
-    fn producer_table(&mut self, kv: Arc<KvFace>) -> &mut ProducerLeases {
+    fn producer_table(&mut self, kv: Arc<KvConnector>) -> &mut ProducerLeases {
         let existing = self.producers.iter().find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
         let id = existing.map_or_else(TableId::next, |(id, _)| *id);
         self.producers.entry(id).or_insert_with(|| ProducerLeases::new(id, kv, self.data_plane.fabric.grants().clone()))
     }
 
-    fn consumer_table(&mut self, kv: Arc<KvFace>) -> &mut ConsumerLeases {
+    fn consumer_table(&mut self, kv: Arc<KvConnector>) -> &mut ConsumerLeases {
         let existing = self.consumers.iter().find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
         let id = existing.map_or_else(TableId::next, |(id, _)| *id);
-        self.consumers.entry(id).or_insert_with(|| ConsumerLeases::new(id, kv, self.tasks.tasks()))
+        self.consumers.entry(id).or_insert_with(|| ConsumerLeases::new(id, kv, self.tasks.spawner()))
     }
 
     fn sweep(&mut self, now: Duration) {
@@ -74,28 +74,28 @@ impl AgentState {
             table.sweep(now);
             table.len() > 0
         });
-        self.data_plane.fabric.grants().sweep(Instant::now());
+        self.data_plane.fabric.grants().remove_expired(Instant::now());
     }
 }
 
 impl Actor for TransferAgent {
     type Msg = AgentMsg;
     type State = AgentState;
-    type Arguments = Arc<AgentShared>;
+    type Arguments = Arc<TransferAgentHandle>;
 
     async fn pre_start(
         &self,
         myself: ActorRef<AgentMsg>,
-        shared: Arc<AgentShared>,
+        shared: Arc<TransferAgentHandle>,
     ) -> Result<AgentState, ActorProcessingErr> {
-        let data_plane = AgentFace::start(&shared.mesh, &shared.ways).map_err(|error| format!("no data plane: {error}"))?;
+        let data_plane = DataPlane::start(&shared.mesh, &shared.transports).map_err(|error| format!("failed to start KV transports: {error}"))?;
         // The timer stops with the actor.
-        drop(myself.send_interval(SWEEP, || AgentMsg::Sweep));
+        drop(myself.send_interval(SWEEP_INTERVAL, || AgentMsg::Sweep));
         Ok(AgentState {
             producers: HashMap::new(),
             consumers: HashMap::new(),
             data_plane,
-            tasks: TaskOwner::new(TASKS_MAX, &myself),
+            tasks: TaskOwner::new(MAX_TASKS, &myself),
             started: Instant::now(),
         })
     }
@@ -107,29 +107,30 @@ impl Actor for TransferAgent {
         state: &mut AgentState,
     ) -> Result<(), ActorProcessingErr> {
         let now = state.started.elapsed();
-        // If a caller was cancelled, its undelivered reply is dropped, and the guard inside closes the lease.
+        // If a caller was cancelled, its undelivered reply is dropped, and the guard inside closes
+        // the lease.
         match message {
             AgentMsg::OpenProducer { kv, request, permit, reply } => {
-                let opened = match state.data_plane.describe(&kv.memory, kv.layout) {
+                let opened = match state.data_plane.describe(&kv.memory, kv.layout_digest) {
                     Ok(memory) => state.producer_table(kv).open(now, *request, memory, permit),
-                    Err(error) => Err(Fault::new(FaultKind::Unavailable, format!("no data plane: {error}"))),
+                    Err(error) => Err(RpcError::new(RpcErrorKind::Unavailable, format!("failed to register KV pool: {error}"))),
                 };
                 reply.send(opened).ok();
             }
-            AgentMsg::Producer { table, ticket, op } => {
+            AgentMsg::Producer { table, lease_id, op } => {
                 if let Some(table) = state.producers.get_mut(&table) {
-                    table.handle(now, ticket, op);
+                    table.handle(now, lease_id, op);
                 }
             }
-            AgentMsg::OpenConsumer { kv, wanted, reserved, permit, reply } => {
-                reply.send(state.consumer_table(kv).open(now, wanted, reserved, permit)).ok();
+            AgentMsg::OpenConsumer { kv, spec, reserved, permit, reply } => {
+                reply.send(state.consumer_table(kv).open(now, spec, reserved, permit)).ok();
             }
-            AgentMsg::Consumer { table, ticket, op } => {
+            AgentMsg::Consumer { table, lease_id, op } => {
                 if let Some(table) = state.consumers.get_mut(&table) {
-                    table.handle(now, ticket, op);
+                    table.handle(now, lease_id, op);
                 }
             }
-            AgentMsg::Connect { peer, reply } => state.data_plane.connect(*peer, reply, &state.tasks.tasks(), myself),
+            AgentMsg::Connect { peer, reply } => state.data_plane.connect(*peer, reply, &state.tasks.spawner(), myself),
             AgentMsg::Connected { region, session } => state.data_plane.cache_session(region, session),
             AgentMsg::SessionFailed { host, region } => state.data_plane.evict_session(host, region),
             AgentMsg::Sweep if state.data_plane.fabric.has_failed() => return Err("the KV listener exited".into()),

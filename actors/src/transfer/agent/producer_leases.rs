@@ -5,28 +5,28 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_engine::backend::BlockSlot;
-use starling_kv_transport::Descriptor;
+use starling_kv_transport::RegionDescriptor;
 use starling_kv_transport::Direction;
 use starling_kv_transport::Grant;
 use starling_kv_transport::GrantToken;
-use starling_kv_transport::Grants;
+use starling_kv_transport::GrantTable;
 use starling_kv_transport::RegionId;
 use starling_metrics::Metric;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::watch;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::transfer::lease::End;
-use crate::transfer::lease::HolderTicket;
-use crate::transfer::lease::Limits;
-use crate::transfer::lease::producer::Asked;
-use crate::transfer::lease::producer::Holder;
-use crate::transfer::lease::producer::HolderEffect;
-use crate::transfer::lease::producer::Refusal;
-use super::connector::KvFace;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::ProducerLeaseId;
+use crate::transfer::lease::LeaseLimits;
+use crate::transfer::lease::producer::LeaseRequest;
+use crate::transfer::lease::producer::ProducerCore;
+use crate::transfer::lease::producer::ProducerEffect;
+use crate::transfer::lease::producer::LeaseRejection;
+use super::connector::KvConnector;
 use super::lease_guards::ProducerLease;
 use super::message::ProducerOp;
 use super::message::TableId;
@@ -37,59 +37,59 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 struct Entry {
     region: RegionId,
     tokens: Vec<GrantToken>,
-    end: watch::Sender<Option<End>>,
+    outcome: watch::Sender<Option<LeaseOutcome>>,
 }
 
-/// Drives a [`Holder`] and performs its effects. Dropping the table ends its leases.
+/// Drives a [`ProducerCore`] and performs its effects. Dropping the table ends its leases.
 pub(super) struct ProducerLeases {
     id: TableId,
-    pub(super) kv: Arc<KvFace>,
-    grants: Arc<Grants>,
-    leases: Holder,
-    entries: HashMap<HolderTicket, Entry>,
+    pub(super) kv: Arc<KvConnector>,
+    grants: Arc<GrantTable>,
+    leases: ProducerCore,
+    entries: HashMap<ProducerLeaseId, Entry>,
 }
 
 impl ProducerLeases {
-    pub(super) fn new(id: TableId, kv: Arc<KvFace>, grants: Arc<Grants>) -> Self {
-        let leases = Holder::new(kv.party.clone(), kv.layout, kv.memory.block_bytes, Limits::default())
-            .shaped(kv.shape, kv.numbers);
+    pub(super) fn new(id: TableId, kv: Arc<KvConnector>, grants: Arc<GrantTable>) -> Self {
+        let leases = ProducerCore::new(kv.peer_id.clone(), kv.layout_digest, kv.memory.block_bytes, LeaseLimits::default())
+            .with_layout(kv.kv_layout, kv.numerics_digest);
         Self { id, kv, grants, leases, entries: HashMap::new() }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.leases.open_tickets()
+        self.leases.num_leases()
     }
 
     pub(super) fn open(
         &mut self,
         now: Duration,
-        request: Asked,
-        memory: Descriptor,
+        request: LeaseRequest,
+        memory: RegionDescriptor,
         permit: OwnedSemaphorePermit,
-    ) -> Result<ProducerLease, Fault> {
-        let (ticket, effects) = self.leases.open(now, request).map_err(|refusal| refused(&refusal))?;
-        let (sender, end) = watch::channel(None);
-        self.entries.insert(ticket, Entry { region: memory.region, tokens: Vec::new(), end: sender });
-        metrics::gauge!(Metric::TransferTickets.name(), "side" => "producer").increment(1.0);
+    ) -> Result<ProducerLease, RpcError> {
+        let (lease_id, effects) = self.leases.open(now, request).map_err(|rejection| rejection_to_error(&rejection))?;
+        let (sender, outcome) = watch::channel(None);
+        self.entries.insert(lease_id, Entry { region: memory.region, tokens: Vec::new(), outcome: sender });
+        metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer").increment(1.0);
         self.apply(effects);
-        Ok(ProducerLease { ticket, memory, end, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) })
+        Ok(ProducerLease { lease_id, memory, outcome, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) })
     }
 
-    pub(super) fn handle(&mut self, now: Duration, ticket: HolderTicket, op: ProducerOp) {
+    pub(super) fn handle(&mut self, now: Duration, lease_id: ProducerLeaseId, op: ProducerOp) {
         match op {
             ProducerOp::Grant { pins, reply } => {
-                let Some(token) = self.issue_grant(ticket, pins.slots()) else { return };
-                let effects = self.leases.pinned(ticket, &pins.take());
+                let Some(token) = self.issue_grant(lease_id, pins.slots()) else { return };
+                let effects = self.leases.add_pins(lease_id, &pins.into_slots());
                 self.apply(effects);
                 reply.send(token).ok();
             }
             ProducerOp::Apply { attempt, op, reply } => {
-                let Ok(effects) = self.leases.said(now, ticket, attempt, op) else { return };
+                let Ok(effects) = self.leases.apply_op(now, lease_id, attempt, op) else { return };
                 self.apply(effects);
-                self.renew_grants(ticket);
+                self.renew_grants(lease_id);
                 reply.send(()).ok();
             }
-            ProducerOp::Close { end, .. } => self.close(ticket, end),
+            ProducerOp::Close { outcome, .. } => self.close(lease_id, outcome),
         }
     }
 
@@ -98,59 +98,61 @@ impl ProducerLeases {
         self.apply(effects);
     }
 
-    fn close(&mut self, ticket: HolderTicket, end: End) {
-        let effects = self.leases.end(ticket, end);
+    fn close(&mut self, lease_id: ProducerLeaseId, outcome: LeaseOutcome) {
+        let effects = self.leases.close(lease_id, outcome);
         self.apply(effects);
     }
 
-    fn issue_grant(&mut self, ticket: HolderTicket, slots: &[BlockSlot]) -> Option<GrantToken> {
-        let entry = self.entries.get_mut(&ticket)?;
+    fn issue_grant(&mut self, lease_id: ProducerLeaseId, slots: &[BlockSlot]) -> Option<GrantToken> {
+        let entry = self.entries.get_mut(&lease_id)?;
         let bytes = self.kv.memory.block_bytes;
         let ranges = slots.iter().map(|slot| u64::from(slot.0) * bytes).map(|start| start..start + bytes).collect();
         let token = GrantToken(rand::random());
-        let expires = Instant::now() + Limits::default().lease;
+        let expires = Instant::now() + LeaseLimits::default().ttl;
         self.grants.issue(Grant { token, direction: Direction::Pull, region: entry.region, ranges, expires }).ok()?;
         entry.tokens.push(token);
         Some(token)
     }
 
-    fn renew_grants(&self, ticket: HolderTicket) {
-        let Some(entry) = self.entries.get(&ticket) else { return };
+    fn renew_grants(&self, lease_id: ProducerLeaseId) {
+        let Some(entry) = self.entries.get(&lease_id) else { return };
         let now = Instant::now();
         for token in &entry.tokens {
-            self.grants.renew(*token, now + Limits::default().lease, now);
+            self.grants.renew(*token, now + LeaseLimits::default().ttl, now);
         }
     }
 
-    fn apply(&mut self, effects: Vec<HolderEffect>) {
-        // A lease's `Release` directly follows its `Ended`, so grants are revoked before blocks are unpinned.
+    fn apply(&mut self, effects: Vec<ProducerEffect>) {
+        // A lease's `Release` directly follows its `Ended`, so grants are revoked before blocks are
+        // unpinned.
         let mut in_use = Vec::new();
         for effect in effects {
             match effect {
-                HolderEffect::Ended { ticket, end, .. } => {
-                    let Some(entry) = self.entries.remove(&ticket) else { continue };
-                    metrics::gauge!(Metric::TransferTickets.name(), "side" => "producer").decrement(1.0);
-                    metrics::counter!(Metric::TransferEnded.name(), "side" => "producer", "outcome" => end.label()).increment(1);
+                ProducerEffect::Ended { lease_id, outcome, .. } => {
+                    let Some(entry) = self.entries.remove(&lease_id) else { continue };
+                    metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer").decrement(1.0);
+                    metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "producer", "outcome" => outcome.label()).increment(1);
                     in_use = entry.tokens;
                     in_use.retain(|token| self.grants.revoke(*token) > 0);
-                    entry.end.send_replace(Some(end));
+                    entry.outcome.send_replace(Some(outcome));
                 }
-                HolderEffect::Release { slots, .. } => self.unpin(slots, std::mem::take(&mut in_use)),
+                ProducerEffect::Release { slots, .. } => self.unpin(slots, std::mem::take(&mut in_use)),
             }
         }
     }
 
-    /// Unpins blocks once the reads under the revoked grants `in_use` have finished. A frozen peer delays this by at
-    /// most one lease period; by then its own lease has expired, and it verifies checksums in any case.
+    /// Unpins blocks once the reads under the revoked grants `in_use` have finished. A frozen peer
+    /// delays this by at most one lease period; by then its own lease has expired, and it verifies
+    /// checksums in any case.
     fn unpin(&self, slots: Vec<BlockSlot>, in_use: Vec<GrantToken>) {
-        let pins = Blocks::new(slots, &self.kv.port.returns);
+        let pins = BlockGuard::new(slots, &self.kv.engine.release_queue);
         if in_use.is_empty() {
             return;
         }
         let grants = self.grants.clone();
-        let deadline = Instant::now() + Limits::default().lease;
+        let deadline = Instant::now() + LeaseLimits::default().ttl;
         // The worker owns this task, so the wait survives an agent restart.
-        self.kv.port.tasks.spawn(async move {
+        self.kv.engine.tasks.spawn(async move {
             while in_use.iter().any(|token| grants.in_flight(*token) > 0) && Instant::now() < deadline {
                 tokio::time::sleep(READER_POLL_INTERVAL).await;
             }
@@ -161,20 +163,20 @@ impl ProducerLeases {
 
 impl Drop for ProducerLeases {
     fn drop(&mut self) {
-        for ticket in self.entries.keys().copied().collect::<Vec<_>>() {
-            self.close(ticket, End::Broken);
+        for lease_id in self.entries.keys().copied().collect::<Vec<_>>() {
+            self.close(lease_id, LeaseOutcome::Failed);
         }
     }
 }
 
-fn refused(refusal: &Refusal) -> Fault {
-    if let Some(metric) = refusal.counts() {
+fn rejection_to_error(rejection: &LeaseRejection) -> RpcError {
+    if let Some(metric) = rejection.metric() {
         metrics::counter!(metric.name()).increment(1);
     }
-    let kind = match refusal {
-        Refusal::Stale { .. } | Refusal::OldAttempt { .. } => FaultKind::StaleIncarnation,
-        Refusal::Layout { .. } => FaultKind::Invalid,
-        Refusal::Busy { .. } => FaultKind::Overloaded,
+    let kind = match rejection {
+        LeaseRejection::StaleIncarnation { .. } | LeaseRejection::StaleAttempt { .. } => RpcErrorKind::StaleIncarnation,
+        LeaseRejection::LayoutMismatch { .. } => RpcErrorKind::Invalid,
+        LeaseRejection::TooManyLeases { .. } => RpcErrorKind::Overloaded,
     };
-    Fault::new(kind, refusal.to_string())
+    RpcError::new(kind, rejection.to_string())
 }

@@ -1,9 +1,7 @@
-//! The side that wants the blocks: which room is reserved, what is under way, what has come.
+//! Consumer lease state machine: tracks reserved, in-flight and verified blocks of one KV pool.
 //!
-//! Called by the transfer agent with what a holder says, what the transports did, and the time. One book for each life of
-//! a worker: its room is that of that life's pool. Never: takes a block whose bytes were not verified, or gives room back
-//! that a transport may still write to. A ticket that ends while pieces are under way waits for them, takes nothing more,
-//! and settles when the last one is back.
+//! Only verified blocks count as received. A lease that ends with transfers in flight discards
+//! their results and settles (releases its blocks) when the last one finishes.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -11,284 +9,265 @@ use std::time::Duration;
 
 use starling_kv::pool::BlockSlot;
 
-use super::End;
-use super::Granted;
-use super::HolderTicket;
-use super::Limits;
-use super::NotOpen;
-use super::Party;
-use super::TakerTicket;
-use super::deficit_round_robin::Fair;
+use super::LeaseOutcome;
+use super::GrantedBlock;
+use super::ProducerLeaseId;
+use super::LeaseLimits;
+use super::LeaseClosed;
+use super::TransferPeer;
+use super::ConsumerLeaseId;
+use super::deficit_round_robin::DeficitRoundRobin;
 
-/// What is wanted of whom.
+/// The blocks to pull and their destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Wanted {
-    /// Of whom.
-    pub(crate) holder: Party,
-    /// The first block of the chain that is not here.
-    pub(crate) first: u32,
-    /// Room for that block and those after it, in order.
-    pub(crate) room: Vec<BlockSlot>,
-    /// Bytes of one block.
+pub(crate) struct ConsumerLeaseSpec {
+    pub(crate) producer: TransferPeer,
+    /// Index of the first block that is not cached locally.
+    pub(crate) first_block: u32,
+    /// Destination slots, in order from `first_block`.
+    pub(crate) reserved: Vec<BlockSlot>,
     pub(crate) block_bytes: u64,
 }
 
 /// One block to pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Piece {
-    /// What was granted.
-    pub(crate) granted: Granted,
-    /// Where it goes.
-    pub(crate) to: BlockSlot,
+pub(crate) struct BlockCopy {
+    pub(crate) granted: GrantedBlock,
+    pub(crate) destination: BlockSlot,
 }
 
-/// What is to be done.
+/// An action for the transfer agent to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum TakerEffect {
-    /// Tell the holder that the ticket is still wanted.
+pub(crate) enum ConsumerEffect {
+    /// Send a renewal to the producer.
     Renew {
-        /// Which.
-        ticket: TakerTicket,
+        lease_id: ConsumerLeaseId,
     },
-    /// Nothing more is wanted of the holder: tell it, and stop what is under way.
+    /// Notify the producer and cancel in-flight transfers.
     Ended {
-        /// Which.
-        ticket: TakerTicket,
-        /// How.
-        end: End,
+        lease_id: ConsumerLeaseId,
+        outcome: LeaseOutcome,
     },
-    /// Nothing is under way any more: the blocks that came, from the first one on without a gap, and the room to give back.
+    /// All transfers have finished: deliver the received blocks and release the rest.
     Settled {
-        /// Which.
-        ticket: TakerTicket,
-        /// How it ended.
-        end: End,
-        /// (place in the chain, where it lies), in order.
-        ready: Vec<(u32, BlockSlot)>,
-        /// Room that holds nothing.
-        spare: Vec<BlockSlot>,
+        lease_id: ConsumerLeaseId,
+        outcome: LeaseOutcome,
+        /// The contiguous verified prefix as `(block index, slot)` pairs.
+        received: Vec<(u32, BlockSlot)>,
+        unused: Vec<BlockSlot>,
     },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// Nothing was granted for it yet.
+enum BlockState {
+    /// No data is queued or verified.
     Empty,
-    /// Granted, waits for its turn.
+    /// Granted and waiting to be scheduled.
     Queued,
-    /// A transport writes to it.
-    Flying,
-    /// Its bytes are those that were granted.
+    /// Being written by a transport.
+    InFlight,
+    /// Received with a matching checksum.
     Verified,
 }
 
 #[derive(Debug)]
-struct Taking {
-    wanted: Wanted,
-    theirs: Option<HolderTicket>,
-    places: Vec<Place>,
-    flying: usize,
-    until: Duration,
-    renewed: Duration,
-    over: Option<End>,
+struct LeaseState {
+    spec: ConsumerLeaseSpec,
+    remote_id: Option<ProducerLeaseId>,
+    block_states: Vec<BlockState>,
+    inflight: usize,
+    expires_at: Duration,
+    renewed_at: Duration,
+    outcome: Option<LeaseOutcome>,
 }
 
 #[derive(Debug)]
-struct Peer {
-    fair: Fair<TakerTicket, Piece>,
-    flights: usize,
+struct PeerQueue {
+    queue: DeficitRoundRobin<ConsumerLeaseId, BlockCopy>,
+    inflight: usize,
 }
 
-/// The tickets of one life of one worker.
+/// The consumer leases of one KV pool.
 #[derive(Debug)]
-pub(crate) struct Taker {
-    limits: Limits,
-    next: u64,
-    tickets: BTreeMap<TakerTicket, Taking>,
-    peers: HashMap<Party, Peer>,
+pub(crate) struct ConsumerCore {
+    limits: LeaseLimits,
+    next_id: u64,
+    leases: BTreeMap<ConsumerLeaseId, LeaseState>,
+    peers: HashMap<TransferPeer, PeerQueue>,
 }
 
-impl Taker {
-    /// No tickets.
+impl ConsumerCore {
     #[must_use]
-    pub(crate) fn new(limits: Limits) -> Self {
-        Self { limits, next: 0, tickets: BTreeMap::new(), peers: HashMap::new() }
+    pub(crate) fn new(limits: LeaseLimits) -> Self {
+        Self { limits, next_id: 0, leases: BTreeMap::new(), peers: HashMap::new() }
     }
 
-    /// Opens a ticket. The room is the ticket's until it settles.
-    pub(crate) fn want(&mut self, now: Duration, wanted: Wanted) -> TakerTicket {
-        self.next += 1;
-        let ticket = TakerTicket(self.next);
-        let places = vec![Place::Empty; wanted.room.len()];
-        let (until, renewed) = (now + self.limits.lease, now);
-        self.tickets.insert(ticket, Taking { wanted, theirs: None, places, flying: 0, until, renewed, over: None });
-        ticket
+    /// Opens a lease, which owns the reserved blocks until it settles.
+    pub(crate) fn open(&mut self, now: Duration, spec: ConsumerLeaseSpec) -> ConsumerLeaseId {
+        self.next_id += 1;
+        let lease_id = ConsumerLeaseId(self.next_id);
+        let block_states = vec![BlockState::Empty; spec.reserved.len()];
+        let (expires_at, renewed_at) = (now + self.limits.ttl, now);
+        self.leases.insert(lease_id, LeaseState { spec, remote_id: None, block_states, inflight: 0, expires_at, renewed_at, outcome: None });
+        lease_id
     }
 
-    /// The holder opened its side.
-    ///
-    /// # Errors
-    /// [`NotOpen`] when the ticket has ended meanwhile.
-    pub(crate) fn accepted(&mut self, now: Duration, ticket: TakerTicket, theirs: HolderTicket) -> Result<(), NotOpen> {
-        let until = now + self.limits.lease;
-        let taking = self.open(ticket)?;
-        (taking.theirs, taking.until) = (Some(theirs), until);
+    /// Records that the producer accepted the lease. Fails if the lease has ended.
+    pub(crate) fn on_accepted(&mut self, now: Duration, lease_id: ConsumerLeaseId, remote_id: ProducerLeaseId) -> Result<(), LeaseClosed> {
+        let expires_at = now + self.limits.ttl;
+        let lease = self.get_open_mut(lease_id)?;
+        (lease.remote_id, lease.expires_at) = (Some(remote_id), expires_at);
         Ok(())
     }
 
-    /// The holder is still there.
-    ///
-    /// # Errors
-    /// [`NotOpen`] when the ticket has ended, also by its lease just now: the next tick says so.
-    pub(crate) fn heard(&mut self, now: Duration, ticket: TakerTicket) -> Result<(), NotOpen> {
-        let lease = self.limits.lease;
-        let taking = self.open(ticket)?;
-        if taking.until <= now {
-            return Err(NotOpen);
+    /// Extends the lease. Fails if it has ended or expired; the next `tick` reports the expiry.
+    pub(crate) fn on_heartbeat(&mut self, now: Duration, lease_id: ConsumerLeaseId) -> Result<(), LeaseClosed> {
+        let ttl = self.limits.ttl;
+        let lease = self.get_open_mut(lease_id)?;
+        if lease.expires_at <= now {
+            return Err(LeaseClosed);
         }
-        taking.until = now + lease;
+        lease.expires_at = now + ttl;
         Ok(())
     }
 
-    /// The holder has pinned blocks. Those that nobody wants, or that were granted before, are left out.
-    ///
-    /// # Errors
-    /// As [`Taker::heard`].
-    pub(crate) fn granted(
+    /// Extends the lease and queues granted blocks, skipping duplicates and blocks outside the
+    /// requested range.
+    pub(crate) fn on_granted(
         &mut self,
         now: Duration,
-        ticket: TakerTicket,
-        theirs: HolderTicket,
-        blocks: &[Granted],
-    ) -> Result<(), NotOpen> {
-        self.heard(now, ticket)?;
+        lease_id: ConsumerLeaseId,
+        remote_id: ProducerLeaseId,
+        blocks: &[GrantedBlock],
+    ) -> Result<(), LeaseClosed> {
+        self.on_heartbeat(now, lease_id)?;
         let quantum = self.limits.quantum;
-        let Some(taking) = self.tickets.get_mut(&ticket).filter(|taking| taking.theirs == Some(theirs)) else {
-            return Err(NotOpen);
+        let Some(lease) = self.leases.get_mut(&lease_id).filter(|lease| lease.remote_id == Some(remote_id)) else {
+            return Err(LeaseClosed);
         };
-        let holder = taking.wanted.holder.clone();
-        let peer = self.peers.entry(holder).or_insert_with(|| Peer { fair: Fair::new(quantum), flights: 0 });
+        let producer = lease.spec.producer.clone();
+        let peer = self.peers.entry(producer).or_insert_with(|| PeerQueue { queue: DeficitRoundRobin::new(quantum), inflight: 0 });
         for granted in blocks {
-            let Some(at) = granted.index.checked_sub(taking.wanted.first).map(|at| at as usize) else { continue };
-            let Some(place) = taking.places.get_mut(at).filter(|place| **place == Place::Empty) else { continue };
-            *place = Place::Queued;
-            let piece = Piece { granted: *granted, to: taking.wanted.room[at] };
-            peer.fair.push(ticket, piece, taking.wanted.block_bytes);
+            let Some(index) = granted.index.checked_sub(lease.spec.first_block).map(|index| index as usize) else { continue };
+            let Some(state) = lease.block_states.get_mut(index).filter(|state| **state == BlockState::Empty) else { continue };
+            *state = BlockState::Queued;
+            let copy = BlockCopy { granted: *granted, destination: lease.spec.reserved[index] };
+            peer.queue.push(lease_id, copy, lease.spec.block_bytes);
         }
         Ok(())
     }
 
-    /// The next transfer from a holder: pieces of one ticket. `None` when nothing waits, or as many as may are under way.
-    pub(crate) fn next(&mut self, holder: &Party) -> Option<(TakerTicket, HolderTicket, Vec<Piece>)> {
-        let peer = self.peers.get_mut(holder).filter(|peer| peer.flights < self.limits.flights_per_peer)?;
+    /// Schedules the next transfer from `producer`. Returns `None` if nothing is queued or the
+    /// in-flight limit is reached.
+    pub(crate) fn next_transfer(&mut self, producer: &TransferPeer) -> Option<(ConsumerLeaseId, ProducerLeaseId, Vec<BlockCopy>)> {
+        let peer = self.peers.get_mut(producer).filter(|peer| peer.inflight < self.limits.max_inflight_per_peer)?;
         loop {
-            let (ticket, pieces) = peer.fair.turn()?;
-            let Some(taking) = self.tickets.get_mut(&ticket).filter(|taking| taking.over.is_none()) else { continue };
-            let Some(theirs) = taking.theirs else { continue };
-            for piece in &pieces {
-                taking.places[(piece.granted.index - taking.wanted.first) as usize] = Place::Flying;
+            let (lease_id, copies) = peer.queue.pop_batch()?;
+            let Some(lease) = self.leases.get_mut(&lease_id).filter(|lease| lease.outcome.is_none()) else { continue };
+            let Some(remote_id) = lease.remote_id else { continue };
+            for copy in &copies {
+                lease.block_states[(copy.granted.index - lease.spec.first_block) as usize] = BlockState::InFlight;
             }
-            taking.flying += 1;
-            peer.flights += 1;
-            return Some((ticket, theirs, pieces));
+            lease.inflight += 1;
+            peer.inflight += 1;
+            return Some((lease_id, remote_id, copies));
         }
     }
 
-    /// A transfer is back, whatever became of it: nothing writes to its room any more. `Err` says why its bytes are void.
-    pub(crate) fn landed(
+    /// Records a transfer's result. The transport must have stopped writing to its blocks.
+    pub(crate) fn on_transfer_finished(
         &mut self,
         now: Duration,
-        ticket: TakerTicket,
-        pieces: &[Piece],
-        result: Result<(), End>,
-    ) -> Vec<TakerEffect> {
-        let Some(taking) = self.tickets.get_mut(&ticket) else { return Vec::new() };
-        taking.flying = taking.flying.saturating_sub(1);
-        if let Some(peer) = self.peers.get_mut(&taking.wanted.holder) {
-            peer.flights = peer.flights.saturating_sub(1);
+        lease_id: ConsumerLeaseId,
+        copies: &[BlockCopy],
+        result: Result<(), LeaseOutcome>,
+    ) -> Vec<ConsumerEffect> {
+        let Some(lease) = self.leases.get_mut(&lease_id) else { return Vec::new() };
+        lease.inflight = lease.inflight.saturating_sub(1);
+        if let Some(peer) = self.peers.get_mut(&lease.spec.producer) {
+            peer.inflight = peer.inflight.saturating_sub(1);
         }
-        let in_time = taking.over.is_none() && taking.until > now;
+        let in_time = lease.outcome.is_none() && lease.expires_at > now;
         let verified = result.is_ok() && in_time;
-        for piece in pieces {
-            let at = (piece.granted.index - taking.wanted.first) as usize;
-            taking.places[at] = if verified { Place::Verified } else { Place::Empty };
+        for copy in copies {
+            let index = (copy.granted.index - lease.spec.first_block) as usize;
+            lease.block_states[index] = if verified { BlockState::Verified } else { BlockState::Empty };
         }
-        match (taking.over, result) {
-            (Some(_), _) => self.settle(ticket),
-            (None, Err(end)) => self.end(ticket, end),
-            (None, Ok(())) if !in_time => self.end(ticket, End::Expired),
+        match (lease.outcome, result) {
+            (Some(_), _) => self.settle(lease_id),
+            (None, Err(outcome)) => self.close(lease_id, outcome),
+            (None, Ok(())) if !in_time => self.close(lease_id, LeaseOutcome::Expired),
             (None, Ok(())) => Vec::new(),
         }
     }
 
-    /// Blocks that have come, from the first wanted one on without a gap, and whether that is all there is room for.
+    /// Returns the length of the verified prefix and whether it fills the reservation.
     #[must_use]
-    pub(crate) fn progress(&self, ticket: TakerTicket) -> Option<(usize, bool)> {
-        let taking = self.tickets.get(&ticket)?;
-        let come = taking.places.iter().take_while(|place| **place == Place::Verified).count();
-        Some((come, come == taking.places.len()))
+    pub(crate) fn progress(&self, lease_id: ConsumerLeaseId) -> Option<(usize, bool)> {
+        let lease = self.leases.get(&lease_id)?;
+        let num_verified = lease.block_states.iter().take_while(|state| **state == BlockState::Verified).count();
+        Some((num_verified, num_verified == lease.block_states.len()))
     }
 
-    /// Ends a ticket. It settles at once, or when the last transfer is back.
-    pub(crate) fn end(&mut self, ticket: TakerTicket, end: End) -> Vec<TakerEffect> {
-        let Ok(taking) = self.open(ticket) else { return Vec::new() };
-        taking.over = Some(end);
-        let holder = taking.wanted.holder.clone();
-        if let Some(peer) = self.peers.get_mut(&holder) {
-            peer.fair.remove(ticket);
+    /// Ends a lease, which settles as soon as no transfer is in flight.
+    pub(crate) fn close(&mut self, lease_id: ConsumerLeaseId, outcome: LeaseOutcome) -> Vec<ConsumerEffect> {
+        let Ok(lease) = self.get_open_mut(lease_id) else { return Vec::new() };
+        lease.outcome = Some(outcome);
+        let producer = lease.spec.producer.clone();
+        if let Some(peer) = self.peers.get_mut(&producer) {
+            peer.queue.remove(lease_id);
         }
-        let mut effects = vec![TakerEffect::Ended { ticket, end }];
-        effects.extend(self.settle(ticket));
+        let mut effects = vec![ConsumerEffect::Ended { lease_id, outcome: outcome }];
+        effects.extend(self.settle(lease_id));
         effects
     }
 
-    /// Time passes: leases run out, others are renewed in time.
-    pub(crate) fn tick(&mut self, now: Duration) -> Vec<TakerEffect> {
+    /// Expires overdue leases and renews the others every quarter of the TTL.
+    pub(crate) fn tick(&mut self, now: Duration) -> Vec<ConsumerEffect> {
         let mut effects = Vec::new();
-        let open = self.tickets.iter().filter(|(_, taking)| taking.over.is_none()).map(|(id, _)| *id);
-        let open: Vec<TakerTicket> = open.collect();
-        for ticket in open {
-            let Some(taking) = self.tickets.get_mut(&ticket) else { continue };
-            if taking.until <= now {
-                effects.extend(self.end(ticket, End::Expired));
-            } else if taking.theirs.is_some() && taking.renewed + self.limits.lease / 4 <= now {
-                taking.renewed = now;
-                effects.push(TakerEffect::Renew { ticket });
+        let open = self.leases.iter().filter(|(_, lease)| lease.outcome.is_none()).map(|(id, _)| *id);
+        let open: Vec<ConsumerLeaseId> = open.collect();
+        for lease_id in open {
+            let Some(lease) = self.leases.get_mut(&lease_id) else { continue };
+            if lease.expires_at <= now {
+                effects.extend(self.close(lease_id, LeaseOutcome::Expired));
+            } else if lease.remote_id.is_some() && lease.renewed_at + self.limits.ttl / 4 <= now {
+                lease.renewed_at = now;
+                effects.push(ConsumerEffect::Renew { lease_id });
             }
         }
         effects
     }
 
-    /// Tickets that have not settled.
+    /// Counts unsettled leases.
     #[must_use]
-    pub(crate) fn open_tickets(&self) -> usize {
-        self.tickets.len()
+    pub(crate) fn num_leases(&self) -> usize {
+        self.leases.len()
     }
 
-    /// Room held now, blocks.
     #[cfg(test)]
-    pub(crate) fn room(&self) -> usize {
-        self.tickets.values().map(|taking| taking.wanted.room.len()).sum()
+    pub(crate) fn num_reserved_blocks(&self) -> usize {
+        self.leases.values().map(|lease| lease.spec.reserved.len()).sum()
     }
 
-    fn open(&mut self, ticket: TakerTicket) -> Result<&mut Taking, NotOpen> {
-        self.tickets.get_mut(&ticket).filter(|taking| taking.over.is_none()).ok_or(NotOpen)
+    fn get_open_mut(&mut self, lease_id: ConsumerLeaseId) -> Result<&mut LeaseState, LeaseClosed> {
+        self.leases.get_mut(&lease_id).filter(|lease| lease.outcome.is_none()).ok_or(LeaseClosed)
     }
 
-    /// Gives a ticket's room back, once nothing is under way.
-    fn settle(&mut self, ticket: TakerTicket) -> Vec<TakerEffect> {
-        let done = self.tickets.get(&ticket).is_some_and(|taking| taking.over.is_some() && taking.flying == 0);
-        let Some(Taking { wanted, places, over: Some(end), .. }) = done.then(|| self.tickets.remove(&ticket)).flatten()
+    /// Removes an ended lease if no transfer is in flight.
+    fn settle(&mut self, lease_id: ConsumerLeaseId) -> Vec<ConsumerEffect> {
+        let done = self.leases.get(&lease_id).is_some_and(|lease| lease.outcome.is_some() && lease.inflight == 0);
+        let Some(LeaseState { spec, block_states, outcome: Some(outcome), .. }) = done.then(|| self.leases.remove(&lease_id)).flatten()
         else {
             return Vec::new();
         };
-        let idle = self.peers.get(&wanted.holder).is_some_and(|peer| peer.flights == 0 && peer.fair.is_empty());
+        let idle = self.peers.get(&spec.producer).is_some_and(|peer| peer.inflight == 0 && peer.queue.is_empty());
         if idle {
-            self.peers.remove(&wanted.holder);
+            self.peers.remove(&spec.producer);
         }
-        let come = places.iter().take_while(|place| **place == Place::Verified).count();
-        let (ready, spare) = wanted.room.split_at(come);
-        let ready = (wanted.first..).zip(ready.iter().copied()).collect();
-        vec![TakerEffect::Settled { ticket, end, ready, spare: spare.to_vec() }]
+        let num_verified = block_states.iter().take_while(|state| **state == BlockState::Verified).count();
+        let (received, unused) = spec.reserved.split_at(num_verified);
+        let received = (spec.first_block..).zip(received.iter().copied()).collect();
+        vec![ConsumerEffect::Settled { lease_id, outcome, received, unused: unused.to_vec() }]
     }
 }

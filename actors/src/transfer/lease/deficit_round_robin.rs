@@ -1,8 +1,7 @@
-//! Who is served next from one peer: deficit round robin over requests.
+//! Deficit round robin: shares one peer's bandwidth among requests without starvation.
 //!
-//! Called by [`super::consumer`]. Each request in its turn gets a quantum of bytes; what it does not use is lost when its queue
-//! is empty and kept while its next piece is larger. Never: starves a request. Bounds: those of what is pushed.
-//! The method is that of Shreedhar and Varghese, "Efficient Fair Queuing using Deficit Round Robin" (1995).
+//! Each queue earns a quantum of bytes per round. Unused credit carries over until the queue is
+//! empty. See Shreedhar and Varghese, "Efficient Fair Queuing using Deficit Round Robin" (1995).
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -11,67 +10,65 @@ use std::hash::Hash;
 #[derive(Debug)]
 struct Queue<T> {
     deficit: u64,
-    pieces: VecDeque<(T, u64)>,
+    items: VecDeque<(T, u64)>,
 }
 
-/// Pieces of requests `K`, each with a size in bytes.
+/// One FIFO queue of sized items per key. The caller bounds the number of items.
 #[derive(Debug)]
-pub(crate) struct Fair<K, T> {
+pub(crate) struct DeficitRoundRobin<K, T> {
     quantum: u64,
-    turns: VecDeque<K>,
+    active: VecDeque<K>,
     queues: HashMap<K, Queue<T>>,
 }
 
-impl<K: Copy + Eq + Hash, T> Fair<K, T> {
-    /// Nothing queued; `quantum` bytes a turn, at least 1.
+impl<K: Copy + Eq + Hash, T> DeficitRoundRobin<K, T> {
+    /// `quantum` is in bytes per round, clamped to at least 1.
     #[must_use]
     pub(crate) fn new(quantum: u64) -> Self {
-        Self { quantum: quantum.max(1), turns: VecDeque::new(), queues: HashMap::new() }
+        Self { quantum: quantum.max(1), active: VecDeque::new(), queues: HashMap::new() }
     }
 
-    /// Queues a piece behind the others of its request.
-    pub(crate) fn push(&mut self, key: K, piece: T, bytes: u64) {
+    pub(crate) fn push(&mut self, key: K, item: T, bytes: u64) {
         let queue = self.queues.entry(key).or_insert_with(|| {
-            self.turns.push_back(key);
-            Queue { deficit: 0, pieces: VecDeque::new() }
+            self.active.push_back(key);
+            Queue { deficit: 0, items: VecDeque::new() }
         });
-        queue.pieces.push_back((piece, bytes));
+        queue.items.push_back((item, bytes));
     }
 
-    /// The pieces of one turn: of one request, at most a quantum and what it saved. `None` when nothing is queued.
-    pub(crate) fn turn(&mut self) -> Option<(K, Vec<T>)> {
+    /// Pops as many items from the next queue as its deficit allows. Returns `None` if all queues
+    /// are empty.
+    pub(crate) fn pop_batch(&mut self) -> Option<(K, Vec<T>)> {
         loop {
-            let key = self.turns.pop_front()?;
+            let key = self.active.pop_front()?;
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.deficit = queue.deficit.saturating_add(self.quantum);
-            let mut taken = Vec::new();
-            while let Some((_, bytes)) = queue.pieces.front() {
+            let mut batch = Vec::new();
+            while let Some((_, bytes)) = queue.items.front() {
                 if *bytes > queue.deficit {
                     break;
                 }
                 queue.deficit -= bytes;
-                taken.extend(queue.pieces.pop_front().map(|(piece, _)| piece));
+                batch.extend(queue.items.pop_front().map(|(item, _)| item));
             }
-            if queue.pieces.is_empty() {
+            if queue.items.is_empty() {
                 self.queues.remove(&key);
             } else {
-                self.turns.push_back(key);
+                self.active.push_back(key);
             }
-            // A piece larger than a quantum waits for its request to save up; others go on meanwhile.
-            if !taken.is_empty() {
-                return Some((key, taken));
+            // An item larger than the deficit waits for a later round while other queues proceed.
+            if !batch.is_empty() {
+                return Some((key, batch));
             }
         }
     }
 
-    /// Forgets a request.
     pub(crate) fn remove(&mut self, key: K) {
         if self.queues.remove(&key).is_some() {
-            self.turns.retain(|other| *other != key);
+            self.active.retain(|other| *other != key);
         }
     }
 
-    /// Whether nothing is queued.
     #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
         self.queues.is_empty()
@@ -85,48 +82,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_request_does_not_hold_up_a_small_one() {
-        let mut fair = Fair::new(100);
-        (0..50).for_each(|piece| fair.push('l', piece, 30));
-        fair.push('s', 0, 30);
-        assert_eq!(fair.turn(), Some(('l', vec![0, 1, 2])));
-        assert_eq!(fair.turn(), Some(('s', vec![0])));
-        assert_eq!(fair.turn(), Some(('l', vec![3, 4, 5])), "10 were saved: 110 is three of 30");
-        fair.remove('l');
-        assert_eq!(fair.turn(), None);
-        assert!(fair.is_empty());
+    fn large_request_does_not_block_small_request() {
+        let mut scheduler = DeficitRoundRobin::new(100);
+        (0..50).for_each(|item| scheduler.push('l', item, 30));
+        scheduler.push('s', 0, 30);
+        assert_eq!(scheduler.pop_batch(), Some(('l', vec![0, 1, 2])));
+        assert_eq!(scheduler.pop_batch(), Some(('s', vec![0])));
+        assert_eq!(scheduler.pop_batch(), Some(('l', vec![3, 4, 5])), "10 bytes carry over; a deficit of 110 covers three items");
+        scheduler.remove('l');
+        assert_eq!(scheduler.pop_batch(), None);
+        assert!(scheduler.is_empty());
     }
 
     proptest! {
-        /// Every piece comes once and in order, and while two requests both wait neither is more than a quantum and its
-        /// largest piece ahead.
+        /// The gap between two backlogged queues is bounded by the quantum and the largest item
+        /// size.
         #[test]
-        fn everything_comes_and_shares_are_even(
+        fn serves_all_items_in_order_and_fairly(
             sizes in proptest::collection::vec((0usize..3, 1u64..250), 1..80),
         ) {
-            let mut fair = Fair::new(100);
-            let mut left = [0usize; 3];
-            for (at, (key, bytes)) in sizes.iter().enumerate() {
-                fair.push(*key, at, *bytes);
-                left[*key] += 1;
+            let mut scheduler = DeficitRoundRobin::new(100);
+            let mut remaining = [0usize; 3];
+            for (index, (key, bytes)) in sizes.iter().enumerate() {
+                scheduler.push(*key, index, *bytes);
+                remaining[*key] += 1;
             }
-            let (mut had, mut last) = ([0u64; 3], [None; 3]);
-            while let Some((key, pieces)) = fair.turn() {
-                for piece in pieces {
-                    prop_assert!(last[key] < Some(piece));
-                    last[key] = Some(piece);
-                    had[key] += sizes[piece].1;
-                    left[key] -= 1;
+            let (mut served_bytes, mut last) = ([0u64; 3], [None; 3]);
+            while let Some((key, items)) = scheduler.pop_batch() {
+                for item in items {
+                    prop_assert!(last[key] < Some(item));
+                    last[key] = Some(item);
+                    served_bytes[key] += sizes[item].1;
+                    remaining[key] -= 1;
                 }
                 for a in 0..3 {
                     for b in 0..3 {
-                        if left[a] > 0 && left[b] > 0 {
-                            prop_assert!(had[a].abs_diff(had[b]) <= 100 + 2 * 250, "{had:?}");
+                        if remaining[a] > 0 && remaining[b] > 0 {
+                            prop_assert!(served_bytes[a].abs_diff(served_bytes[b]) <= 100 + 2 * 250, "{served_bytes:?}");
                         }
                     }
                 }
             }
-            prop_assert_eq!(left, [0; 3]);
+            prop_assert_eq!(remaining, [0; 3]);
         }
     }
 }

@@ -1,11 +1,12 @@
-//! The machine of a transfer: tickets on both sides, what each event does to them, who is served next. Pure.
+//! I/O-free state machines for KV transfer leases.
 //!
-//! The side that has the blocks pins them under a [`HolderTicket`] ([`producer`]); the side that wants them reserves room
-//! under a [`TakerTicket`] ([`consumer`]) and pulls in turns that are fair between requests ([`deficit_round_robin`]). Called by the transfer
-//! agent, which performs the effects. Never: I/O, a clock; time is an argument. Bounds: [`Limits`].
+//! The [`producer`] pins blocks. The [`consumer`] reserves destination blocks and schedules
+//! transfers by [`deficit_round_robin`]. Both take the current time as an argument and return
+//! effects for the agent to perform.
 //!
-//! Two rules carry the rest. Every ticket ends, by its lease if by nothing else, and its end gives every block back: pins
-//! there, room here. And room that a transport may still write to is given back only when the transport has let go of it.
+//! Invariants:
+//! - Every lease ends, at the latest by expiry, and then releases all its blocks.
+//! - A reserved block is released only after the transport has stopped writing to it.
 
 mod deficit_round_robin;
 pub(crate) mod producer;
@@ -22,104 +23,99 @@ use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 use starling_kv::pool::BlockSlot;
 
-/// Names a ticket at the side that has the blocks. A different type than [`TakerTicket`], so that the two are never mixed up.
+/// Identifies a lease on the producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct HolderTicket(pub u64);
+pub(crate) struct ProducerLeaseId(pub u64);
 
-/// Names a ticket at the side that wants the blocks.
+/// Identifies a lease on the consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct TakerTicket(pub u64);
+pub(crate) struct ConsumerLeaseId(pub u64);
 
-/// One life of one worker.
+/// One incarnation of a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Party {
-    /// Who.
+pub(crate) struct TransferPeer {
     pub(crate) worker: WorkerId,
-    /// In which life.
     pub(crate) incarnation: Incarnation,
 }
 
-/// A block that is pinned for a ticket until the ticket ends.
+/// A block that stays pinned and readable until its lease ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Granted {
-    /// Its place in the chain that was asked for, from 0.
+pub(crate) struct GrantedBlock {
+    /// Zero-based block index in the sequence.
     pub(crate) index: u32,
-    /// Where it lies in its holder's memory.
+    /// Slot in the producer's pool.
     pub(crate) slot: BlockSlot,
-    /// xxh3-64 of its bytes.
+    /// xxh3-64 of the block's bytes.
     pub(crate) checksum: u64,
-    /// Which of the ticket's grants covers it, counted from 0.
-    pub(crate) wave: u32,
+    /// Index of the lease's grant that covers this block.
+    pub(crate) grant_index: u32,
 }
 
-/// How a ticket ended.
+/// How a lease ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) enum End {
-    /// All that was wanted came.
+pub(crate) enum LeaseOutcome {
+    /// All granted blocks were received.
     Complete,
-    /// One side gave it up.
+    /// One side canceled the lease.
     Aborted,
-    /// Its lease ran out.
+    /// The lease was not renewed in time.
     Expired,
-    /// The other side is gone.
-    PeerGone,
-    /// A later attempt took its place.
+    /// The peer disconnected or is unreachable.
+    PeerLost,
+    /// A later attempt replaced the lease.
     Superseded,
-    /// A block's bytes were not those that were granted.
+    /// A block failed checksum verification.
     Corrupt,
-    /// A transport could not bring a block.
-    Broken,
-    /// By now it had been computed.
-    Late,
+    /// A transport, the engine or the agent failed.
+    Failed,
+    /// The pull deadline passed; recomputing would have been faster.
+    TimedOut,
 }
 
-impl End {
-    /// One word, for metrics.
+impl LeaseOutcome {
+    /// Returns the metric label value.
     #[must_use]
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Complete => "complete",
             Self::Aborted => "aborted",
             Self::Expired => "expired",
-            Self::PeerGone => "peer_gone",
+            Self::PeerLost => "peer_gone",
             Self::Superseded => "superseded",
             Self::Corrupt => "corrupt",
-            Self::Broken => "broken",
-            Self::Late => "late",
+            Self::Failed => "broken",
+            Self::TimedOut => "late",
         }
     }
 }
 
-/// Bounds of one side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Limits {
-    /// How long a ticket lasts after the last sign of life of the other side.
-    pub(crate) lease: Duration,
-    /// Tickets open at one time.
-    pub(crate) tickets: usize,
-    /// Tickets of one other worker.
-    pub(crate) tickets_per_peer: usize,
-    /// Transfers under way from one other worker.
-    pub(crate) flights_per_peer: usize,
-    /// Bytes of one transfer: what one request may have before it is the next one's turn.
+pub(crate) struct LeaseLimits {
+    /// How long a lease lasts after the peer's last message.
+    pub(crate) ttl: Duration,
+    pub(crate) max_leases: usize,
+    pub(crate) max_leases_per_peer: usize,
+    /// Concurrent transfers from one producer.
+    pub(crate) max_inflight_per_peer: usize,
+    /// Deficit round robin quantum in bytes.
     pub(crate) quantum: u64,
 }
 
-impl Default for Limits {
+impl Default for LeaseLimits {
     fn default() -> Self {
         Self {
-            lease: Duration::from_secs(2),
-            tickets: 1_024,
-            tickets_per_peer: 128,
-            flights_per_peer: 2,
+            ttl: Duration::from_secs(2),
+            max_leases: 1_024,
+            max_leases_per_peer: 128,
+            max_inflight_per_peer: 2,
             quantum: 8 << 20,
         }
     }
 }
 
-/// A message about a ticket that is not open, or of another attempt; it changed nothing.
+/// An operation was ignored because its lease is closed or belongs to another attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the ticket is not open, or a later attempt took its place")]
-pub(crate) struct NotOpen;
+#[error("lease is closed or was superseded by a later attempt")]
+pub(crate) struct LeaseClosed;

@@ -1,7 +1,5 @@
-//! The side that has the blocks: which are pinned for whom, and until when.
-//!
-//! Called by the transfer agent with what a taker says and with the time. One book for each life of a worker: its pins are
-//! those of that life's pool. Never: forgets a pin; a pin that comes for a ticket that has ended goes back at once.
+//! Producer lease state machine: tracks which blocks of one KV pool are pinned for which consumer,
+//! and until when.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,278 +9,255 @@ use serde::Serialize;
 use starling_ids::AttemptId;
 use starling_ids::RequestId;
 use starling_kv::layout::KvLayout;
-use starling_kv::layout::Mismatch;
-use starling_kv::layout::Verdict;
+use starling_kv::layout::LayoutMismatch;
+use starling_kv::layout::LayoutCompatibility;
 use starling_kv::pool::BlockSlot;
 use starling_metrics::Metric;
 
-use super::End;
-use super::HolderTicket;
-use super::Limits;
-use super::NotOpen;
-use super::Party;
-use super::TakerTicket;
+use super::LeaseOutcome;
+use super::ProducerLeaseId;
+use super::LeaseLimits;
+use super::LeaseClosed;
+use super::TransferPeer;
+use super::ConsumerLeaseId;
 
-/// What a taker asks for.
+/// A consumer's request to open a lease. The layout fields describe the consumer's pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Asked {
-    /// Who asks.
-    pub(crate) taker: Party,
-    /// Its name for the ticket.
-    pub(crate) ticket: TakerTicket,
-    /// Who is asked, in the life that is meant.
-    pub(crate) holder: Party,
-    /// For which request.
+pub(crate) struct LeaseRequest {
+    pub(crate) consumer: TransferPeer,
+    pub(crate) lease_id: ConsumerLeaseId,
+    pub(crate) producer: TransferPeer,
     pub(crate) request: RequestId,
-    /// In which attempt of it; a later one takes the place of an earlier one.
+    /// A later attempt supersedes an earlier one.
     pub(crate) attempt: AttemptId,
-    /// Digest of the taker's KV layout.
-    pub(crate) layout: u64,
-    /// Bytes of one block of the taker.
+    pub(crate) layout_digest: u64,
     pub(crate) block_bytes: u64,
-    /// For which answer of it; each has a ticket of its own.
+    /// Each choice of a request has its own lease.
     #[serde(default)]
     pub(crate) choice: u32,
-    /// The taker's KV layout, as far as its engine says.
+    /// `None` if the engine does not report its layout.
     #[serde(default)]
-    pub(crate) shape: Option<KvLayout>,
-    /// What the taker's numbers depend on ([`starling_engine::LoadedModel::numbers`]), from one that can put blocks of the same
-    /// numbers into its own order; else 0.
+    pub(crate) kv_layout: Option<KvLayout>,
+    /// See [`starling_engine::LoadedModel::numerics_digest`]. 0 if the consumer cannot convert
+    /// between dimension orders.
     #[serde(default)]
-    pub(crate) numbers: u64,
+    pub(crate) numerics_digest: u64,
 }
 
-/// Why a ticket is not granted; the taker computes by itself.
+/// Why a lease was rejected. The consumer falls back to recomputation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
-    /// Another worker, or another life of it, was meant.
-    #[error("this is {}/{:?}, not {}/{:?}", .ours.worker, .ours.incarnation, .meant.worker, .meant.incarnation)]
-    Stale {
-        /// Who is here.
-        ours: Party,
-        /// Who was meant.
-        meant: Party,
+pub(crate) enum LeaseRejection {
+    /// The request addresses another worker or incarnation.
+    #[error("lease is for {}/{:?}, but this is {}/{:?}", .requested.worker, .requested.incarnation, .local.worker, .local.incarnation)]
+    StaleIncarnation {
+        local: TransferPeer,
+        requested: TransferPeer,
     },
-    /// The layouts of the two memories differ.
-    #[error("KV layout {ours:016x} with blocks of {our_bytes} bytes here, {theirs:016x} with {their_bytes} there{why}")]
-    Layout {
-        /// Digest here.
-        ours: u64,
-        /// Bytes of a block here.
-        our_bytes: u64,
-        /// Digest there.
-        theirs: u64,
-        /// Bytes of a block there.
-        their_bytes: u64,
-        /// What differs, as far as both sides said; begins with a colon unless empty.
-        why: String,
+    /// The KV layouts are incompatible.
+    #[error("KV layout {local:016x} with blocks of {local_bytes} bytes here, {remote:016x} with {remote_bytes} there{details}")]
+    LayoutMismatch {
+        /// The producer's layout digest.
+        local: u64,
+        local_bytes: u64,
+        /// The consumer's layout digest.
+        remote: u64,
+        remote_bytes: u64,
+        /// The differing fields, prefixed with a colon; empty if either layout is unknown.
+        details: String,
     },
-    /// A later attempt of the same request is open.
-    #[error("attempt {newest} of this request is open")]
-    OldAttempt {
-        /// The one that is open.
+    /// The same or a later attempt already holds a lease.
+    #[error("attempt {newest} of this request already holds a lease")]
+    StaleAttempt {
         newest: AttemptId,
     },
-    /// Too many are open.
-    #[error("{limit} tickets are open already")]
-    Busy {
-        /// The bound.
+    /// The total or per-peer limit is reached.
+    #[error("limit of {limit} open KV leases reached")]
+    TooManyLeases {
         limit: usize,
     },
 }
 
-/// What differs between two layouts whose digests do. Blocks move between equal layouts, and between those that differ in their
-/// order alone; what could be converted besides is refused all the same, and that is said.
-fn difference(ours: Option<&KvLayout>, theirs: Option<&KvLayout>) -> String {
-    let (Some(ours), Some(theirs)) = (ours, theirs) else { return String::new() };
-    let list = |differ: &[Mismatch]| differ.iter().map(Mismatch::to_string).collect::<Vec<_>>().join("; ");
-    match ours.verdict(theirs) {
-        Verdict::Equal => ": one shape, filled differently".to_owned(),
-        Verdict::Convertible(differ) => format!(": {} (these could be converted)", list(&differ)),
-        Verdict::Refused(differ) => format!(": {}", list(&differ)),
+/// Describes how two layouts differ. Transfers convert only the dimension order, so other
+/// convertible differences are also rejected.
+fn describe_layout_mismatch(local: Option<&KvLayout>, remote: Option<&KvLayout>) -> String {
+    let (Some(local), Some(remote)) = (local, remote) else { return String::new() };
+    let list = |mismatches: &[LayoutMismatch]| mismatches.iter().map(LayoutMismatch::to_string).collect::<Vec<_>>().join("; ");
+    match local.compatibility(remote) {
+        LayoutCompatibility::Equal => ": same layout, different numerics".to_owned(),
+        LayoutCompatibility::Convertible(mismatches) => format!(": {} (these could be converted)", list(&mismatches)),
+        LayoutCompatibility::Incompatible(mismatches) => format!(": {}", list(&mismatches)),
     }
 }
 
-impl Refusal {
-    /// The counter that a refusal raises besides that of transfers.
+impl LeaseRejection {
+    /// Returns an additional counter to increment for this rejection.
     #[must_use]
-    pub(crate) const fn counts(&self) -> Option<Metric> {
+    pub(crate) const fn metric(&self) -> Option<Metric> {
         match self {
-            Self::Stale { .. } => Some(Metric::StaleRefused),
+            Self::StaleIncarnation { .. } => Some(Metric::StaleIncarnationRejected),
             _ => None,
         }
     }
 }
 
-/// What a taker says of an open ticket.
+/// An operation that the consumer sends on an open lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Word {
-    /// It is still there and still wants the blocks.
+pub(crate) enum LeaseOp {
+    /// Extends the lease.
     Renew,
-    /// It has all it wanted.
+    /// Closes the lease after all blocks were received.
     Complete,
-    /// It does not want them any more.
+    /// Closes the lease early.
     Abort,
-    /// It has what was granted so far: a live request shall be handed over now.
-    Cut,
+    /// Extends the lease and requests migration cutover.
+    Cutover,
 }
 
-/// What is to be done.
+/// An action for the transfer agent to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum HolderEffect {
-    /// Give these pins back.
+pub(crate) enum ProducerEffect {
+    /// Unpin blocks.
     Release {
-        /// Whose they were.
-        ticket: HolderTicket,
-        /// The pins; one entry each.
+        lease_id: ProducerLeaseId,
+        /// One entry per pin.
         slots: Vec<BlockSlot>,
     },
-    /// Pin nothing more for it, compute nothing more for it, and tell its taker how it ended.
+    /// Stop serving the lease and notify the consumer.
     Ended {
-        /// Which.
-        ticket: HolderTicket,
-        /// Its name there.
-        taker: TakerTicket,
-        /// How.
-        end: End,
+        lease_id: ProducerLeaseId,
+        consumer_id: ConsumerLeaseId,
+        outcome: LeaseOutcome,
     },
 }
 
 #[derive(Debug)]
-struct Held {
-    asked: Asked,
+struct LeaseState {
+    request: LeaseRequest,
     pins: Vec<BlockSlot>,
-    until: Duration,
+    expires_at: Duration,
 }
 
-/// The tickets of one life of one worker.
+/// The producer leases of one KV pool.
 #[derive(Debug)]
-pub(crate) struct Holder {
-    me: Party,
-    layout: u64,
+pub(crate) struct ProducerCore {
+    peer_id: TransferPeer,
+    layout_digest: u64,
     block_bytes: u64,
-    shape: Option<KvLayout>,
-    numbers: u64,
-    limits: Limits,
-    next: u64,
-    tickets: BTreeMap<HolderTicket, Held>,
+    kv_layout: Option<KvLayout>,
+    numerics_digest: u64,
+    limits: LeaseLimits,
+    next_id: u64,
+    leases: BTreeMap<ProducerLeaseId, LeaseState>,
 }
 
-impl Holder {
-    /// No tickets. `layout` is the digest of its KV layout.
+impl ProducerCore {
     #[must_use]
-    pub(crate) fn new(me: Party, layout: u64, block_bytes: u64, limits: Limits) -> Self {
-        Self { me, layout, block_bytes, shape: None, numbers: 0, limits, next: 0, tickets: BTreeMap::new() }
+    pub(crate) fn new(peer_id: TransferPeer, layout_digest: u64, block_bytes: u64, limits: LeaseLimits) -> Self {
+        Self { peer_id, layout_digest, block_bytes, kv_layout: None, numerics_digest: 0, limits, next_id: 0, leases: BTreeMap::new() }
     }
 
-    /// The same, knowing how its blocks are laid out, to say what differs, and what their numbers depend on.
+    /// Sets the layout details used to allow conversion and to describe mismatches.
     #[must_use]
-    pub(crate) fn shaped(self, shape: Option<KvLayout>, numbers: u64) -> Self {
-        Self { shape, numbers, ..self }
+    pub(crate) fn with_layout(self, kv_layout: Option<KvLayout>, numerics_digest: u64) -> Self {
+        Self { kv_layout, numerics_digest, ..self }
     }
 
-    /// Whether the taker has but to put the numbers of these blocks into another order.
-    fn reorders(&self, asked: &Asked) -> bool {
-        let same_numbers = self.numbers != 0 && self.numbers == asked.numbers && self.block_bytes == asked.block_bytes;
-        let shapes = self.shape.as_ref().zip(asked.shape.as_ref());
-        same_numbers && shapes.is_some_and(|(ours, theirs)| theirs.differs_in_order_alone(ours))
+    /// Returns whether the two pools differ only in dimension order.
+    fn consumer_can_convert(&self, request: &LeaseRequest) -> bool {
+        let same_numerics = self.numerics_digest != 0 && self.numerics_digest == request.numerics_digest && self.block_bytes == request.block_bytes;
+        let layouts = self.kv_layout.as_ref().zip(request.kv_layout.as_ref());
+        same_numerics && layouts.is_some_and(|(local, remote)| remote.differs_only_in_order(local))
     }
 
-    /// Opens a ticket, or says why not. An earlier attempt of the same request ends.
-    ///
-    /// # Errors
-    /// Every [`Refusal`]; nothing changed then.
-    pub(crate) fn open(&mut self, now: Duration, asked: Asked) -> Result<(HolderTicket, Vec<HolderEffect>), Refusal> {
-        if asked.holder != self.me {
-            return Err(Refusal::Stale { ours: self.me.clone(), meant: asked.holder });
+    /// Opens a lease, superseding any earlier attempt of the same request. A rejection changes no
+    /// state.
+    pub(crate) fn open(&mut self, now: Duration, request: LeaseRequest) -> Result<(ProducerLeaseId, Vec<ProducerEffect>), LeaseRejection> {
+        if request.producer != self.peer_id {
+            return Err(LeaseRejection::StaleIncarnation { local: self.peer_id.clone(), requested: request.producer });
         }
-        let Self { layout: ours, block_bytes: our_bytes, .. } = *self;
-        let Asked { layout: theirs, block_bytes: their_bytes, .. } = asked;
-        if (ours, our_bytes) != (theirs, their_bytes) && !self.reorders(&asked) {
-            let why = difference(self.shape.as_ref(), asked.shape.as_ref());
-            return Err(Refusal::Layout { ours, our_bytes, theirs, their_bytes, why });
+        let Self { layout_digest: local, block_bytes: local_bytes, .. } = *self;
+        let LeaseRequest { layout_digest: remote, block_bytes: remote_bytes, .. } = request;
+        if (local, local_bytes) != (remote, remote_bytes) && !self.consumer_can_convert(&request) {
+            let details = describe_layout_mismatch(self.kv_layout.as_ref(), request.kv_layout.as_ref());
+            return Err(LeaseRejection::LayoutMismatch { local, local_bytes, remote, remote_bytes, details });
         }
-        let name = |asked: &Asked| (asked.taker.clone(), asked.request, asked.choice);
-        let same = |held: &Held| name(&held.asked) == name(&asked);
-        let before = self.tickets.iter().find(|(_, held)| same(held)).map(|(id, held)| (*id, held.asked.attempt));
-        if let Some((_, newest)) = before.filter(|(_, newest)| *newest >= asked.attempt) {
-            return Err(Refusal::OldAttempt { newest });
+        let key = |request: &LeaseRequest| (request.consumer.clone(), request.request, request.choice);
+        let same_key = |lease: &LeaseState| key(&lease.request) == key(&request);
+        let existing = self.leases.iter().find(|(_, lease)| same_key(lease)).map(|(id, lease)| (*id, lease.request.attempt));
+        if let Some((_, newest)) = existing.filter(|(_, newest)| *newest >= request.attempt) {
+            return Err(LeaseRejection::StaleAttempt { newest });
         }
-        let of_taker = self.tickets.values().filter(|held| held.asked.taker == asked.taker).count();
-        let bounds = [(self.tickets.len(), self.limits.tickets), (of_taker, self.limits.tickets_per_peer)];
-        if let Some((_, limit)) = bounds.into_iter().find(|(open, limit)| before.is_none() && open >= limit) {
-            return Err(Refusal::Busy { limit });
+        let peer_leases = self.leases.values().filter(|lease| lease.request.consumer == request.consumer).count();
+        let bounds = [(self.leases.len(), self.limits.max_leases), (peer_leases, self.limits.max_leases_per_peer)];
+        if let Some((_, limit)) = bounds.into_iter().find(|(open, limit)| existing.is_none() && open >= limit) {
+            return Err(LeaseRejection::TooManyLeases { limit });
         }
-        let effects = before.map(|(id, _)| self.end(id, End::Superseded)).unwrap_or_default();
-        self.next += 1;
-        let ticket = HolderTicket(self.next);
-        self.tickets.insert(ticket, Held { asked, pins: Vec::new(), until: now + self.limits.lease });
-        Ok((ticket, effects))
+        let effects = existing.map(|(id, _)| self.close(id, LeaseOutcome::Superseded)).unwrap_or_default();
+        self.next_id += 1;
+        let lease_id = ProducerLeaseId(self.next_id);
+        self.leases.insert(lease_id, LeaseState { request, pins: Vec::new(), expires_at: now + self.limits.ttl });
+        Ok((lease_id, effects))
     }
 
-    /// The engine has pinned blocks for a ticket.
-    pub(crate) fn pinned(&mut self, ticket: HolderTicket, slots: &[BlockSlot]) -> Vec<HolderEffect> {
-        match self.tickets.get_mut(&ticket) {
-            Some(held) => {
-                held.pins.extend_from_slice(slots);
+    /// Adds pinned blocks to a lease, or releases them immediately if the lease has ended.
+    pub(crate) fn add_pins(&mut self, lease_id: ProducerLeaseId, slots: &[BlockSlot]) -> Vec<ProducerEffect> {
+        match self.leases.get_mut(&lease_id) {
+            Some(lease) => {
+                lease.pins.extend_from_slice(slots);
                 Vec::new()
             }
-            None => vec![HolderEffect::Release { ticket, slots: slots.to_vec() }],
+            None => vec![ProducerEffect::Release { lease_id, slots: slots.to_vec() }],
         }
     }
 
-    /// A taker says something of a ticket.
-    ///
-    /// # Errors
-    /// [`NotOpen`] when there is no such ticket of that attempt; nothing changed then.
-    pub(crate) fn said(
+    /// Applies a consumer's operation. Fails without effect if the lease is closed or belongs to
+    /// another attempt.
+    pub(crate) fn apply_op(
         &mut self,
         now: Duration,
-        ticket: HolderTicket,
+        lease_id: ProducerLeaseId,
         attempt: AttemptId,
-        word: Word,
-    ) -> Result<Vec<HolderEffect>, NotOpen> {
-        let lease = self.limits.lease;
-        let held = self.tickets.get_mut(&ticket).filter(|held| held.asked.attempt == attempt).ok_or(NotOpen)?;
-        if held.until <= now {
-            return Ok(self.end(ticket, End::Expired));
+        op: LeaseOp,
+    ) -> Result<Vec<ProducerEffect>, LeaseClosed> {
+        let ttl = self.limits.ttl;
+        let lease = self.leases.get_mut(&lease_id).filter(|lease| lease.request.attempt == attempt).ok_or(LeaseClosed)?;
+        if lease.expires_at <= now {
+            return Ok(self.close(lease_id, LeaseOutcome::Expired));
         }
-        match word {
-            Word::Renew | Word::Cut => {
-                held.until = now + lease;
+        match op {
+            LeaseOp::Renew | LeaseOp::Cutover => {
+                lease.expires_at = now + ttl;
                 Ok(Vec::new())
             }
-            Word::Complete => Ok(self.end(ticket, End::Complete)),
-            Word::Abort => Ok(self.end(ticket, End::Aborted)),
+            LeaseOp::Complete => Ok(self.close(lease_id, LeaseOutcome::Complete)),
+            LeaseOp::Abort => Ok(self.close(lease_id, LeaseOutcome::Aborted)),
         }
     }
 
-    /// The stream of a ticket broke, or its work here ended without a result.
-    pub(crate) fn end(&mut self, ticket: HolderTicket, end: End) -> Vec<HolderEffect> {
-        let Some(held) = self.tickets.remove(&ticket) else { return Vec::new() };
-        let mut effects = vec![HolderEffect::Ended { ticket, taker: held.asked.ticket, end }];
-        if !held.pins.is_empty() {
-            effects.push(HolderEffect::Release { ticket, slots: held.pins });
+    /// Ends a lease and releases its pins.
+    pub(crate) fn close(&mut self, lease_id: ProducerLeaseId, outcome: LeaseOutcome) -> Vec<ProducerEffect> {
+        let Some(lease) = self.leases.remove(&lease_id) else { return Vec::new() };
+        let mut effects = vec![ProducerEffect::Ended { lease_id, consumer_id: lease.request.lease_id, outcome: outcome }];
+        if !lease.pins.is_empty() {
+            effects.push(ProducerEffect::Release { lease_id, slots: lease.pins });
         }
         effects
     }
 
-    /// Time passes: leases run out.
-    pub(crate) fn tick(&mut self, now: Duration) -> Vec<HolderEffect> {
-        let over = self.tickets.iter().filter(|(_, held)| held.until <= now).map(|(id, _)| *id);
-        let over: Vec<HolderTicket> = over.collect();
-        over.into_iter().flat_map(|ticket| self.end(ticket, End::Expired)).collect()
+    /// Expires overdue leases.
+    pub(crate) fn tick(&mut self, now: Duration) -> Vec<ProducerEffect> {
+        let expired = self.leases.iter().filter(|(_, lease)| lease.expires_at <= now).map(|(id, _)| *id);
+        let expired: Vec<ProducerLeaseId> = expired.collect();
+        expired.into_iter().flat_map(|lease_id| self.close(lease_id, LeaseOutcome::Expired)).collect()
     }
 
-    /// Tickets open now.
     #[must_use]
-    pub(crate) fn open_tickets(&self) -> usize {
-        self.tickets.len()
+    pub(crate) fn num_leases(&self) -> usize {
+        self.leases.len()
     }
 
-    /// Pins held now.
     #[cfg(test)]
-    pub(crate) fn pins(&self) -> usize {
-        self.tickets.values().map(|held| held.pins.len()).sum()
+    pub(crate) fn num_pinned_blocks(&self) -> usize {
+        self.leases.values().map(|lease| lease.pins.len()).sum()
     }
 }

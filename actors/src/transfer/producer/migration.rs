@@ -1,9 +1,9 @@
-//! The side that a running request leaves: grants its blocks while it goes on, then hands it over.
+//! The source side of a pre-copy live migration.
 //!
-//! Called by [`crate::transfer::producer`] for a ticket about a live request. What is full is granted at once, then each block as it
-//! becomes full; when the taker says that it has caught up, the request ends here and the rest of its blocks is granted,
-//! with all its tokens. Whatever ends this before leaves the request where it is. A prompt that is computed for the taker
-//! goes the same way: it is handed over with its first token, without a word.
+//! Blocks are granted as they fill while the request keeps running. When the consumer requests
+//! cutover, the sequence stops and its tokens and remaining blocks are sent. A failure before
+//! cutover leaves the request running on this worker. Disaggregated prefill uses the same path,
+//! with automatic cutover after the first token.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -17,119 +17,120 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio::time::interval;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::command::Command;
-use crate::engine_handle::migration::Leaving;
-use crate::engine_handle::migration::LentLive;
-use crate::transfer::lease::End;
-use crate::transfer::lease::Limits;
-use crate::transfer::lease::producer::Word;
-use crate::transfer::wire::Told;
-use super::Held;
-use super::STUCK;
-use super::Work;
-use super::grant;
-use super::hear;
-use super::say;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::migration::OutboundMigration;
+use crate::engine_handle::migration::MigrationUpdate;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::LeaseLimits;
+use crate::transfer::lease::producer::LeaseOp;
+use crate::transfer::wire::ProducerMsg;
+use super::ProducerTask;
+use super::STALL_THRESHOLD;
+use super::PrefillRequest;
+use super::checksum_and_grant;
+use super::handle_consumer_message;
+use super::send_to_consumer;
 
-/// Serves a ticket for the live request that is this attempt here, or without one computes the prompt for the taker.
-pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx, rx: &mut StreamRx) -> End {
-    let mut work = match attempt.is_none().then(|| Work::begin(held)).transpose() {
-        Ok(work) => work,
-        Err(_) => return End::Broken,
+/// Migrates the running `attempt`, or runs a disaggregated prefill if it is `None`.
+pub(super) async fn serve(task: &ProducerTask, attempt: Option<AttemptId>, tx: &StreamTx, rx: &mut StreamRx) -> LeaseOutcome {
+    let mut prefill = match attempt.is_none().then(|| PrefillRequest::submit(task)).transpose() {
+        Ok(prefill) => prefill,
+        Err(_) => return LeaseOutcome::Failed,
     };
-    let live = attempt.and_then(|attempt| held.kv.port.lives.find(held.ask.asked.request, attempt));
-    let Some(key) = work.as_ref().map(|work| work.cancel.key).or(live) else { return End::Aborted };
-    let (mut count, room) = (held.ask.first as usize, held.ask.blocks as usize);
-    let (sender, mut lent) = mpsc::channel(room.saturating_sub(count) + 2);
-    let cut = Arc::new(AtomicBool::new(false));
-    let asked = attempt.map(|_| cut.clone());
-    let leaving = Leaving { key, choice: held.ask.asked.choice, count, room, cut: asked, lent: sender, begun: false };
-    if held.kv.port.commands.try_send(Command::Leave(Box::new(leaving))).is_err() {
-        return End::Broken;
+    let running_key = attempt.and_then(|attempt| task.kv.engine.active_requests.find(task.request.lease_request.request, attempt));
+    let Some(key) = prefill.as_ref().map(|prefill| prefill.cancel.key).or(running_key) else { return LeaseOutcome::Aborted };
+    let (mut next_block, max_blocks) = (task.request.first_block as usize, task.request.max_blocks as usize);
+    let (sender, mut updates) = mpsc::channel(max_blocks.saturating_sub(next_block) + 2);
+    let cutover = Arc::new(AtomicBool::new(false));
+    let cutover_flag = attempt.map(|_| cutover.clone());
+    let migration = OutboundMigration { key, choice: task.request.lease_request.choice, next_block, max_blocks, cutover: cutover_flag, updates: sender, started: false };
+    if task.kv.engine.commands.try_send(EngineCommand::MigrateOut(Box::new(migration))).is_err() {
+        return LeaseOutcome::Failed;
     }
-    let mut alive = interval(Limits::default().lease / 4);
-    alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut gone, mut heard) = (false, None);
+    let mut heartbeat = interval(LeaseLimits::default().ttl / 4);
+    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut done, mut cutover_at) = (false, None);
     loop {
-        let told = tokio::select! {
+        let messages = tokio::select! {
             biased;
-            said = rx.recv() => match said {
-                Some(Ok(bytes)) => match hear(held, &bytes).await {
-                    Ok(Word::Cut) => {
-                        heard.get_or_insert_with(Instant::now);
-                        cut.store(true, Ordering::Release);
+            incoming = rx.recv() => match incoming {
+                Some(Ok(bytes)) => match handle_consumer_message(task, &bytes).await {
+                    Ok(LeaseOp::Cutover) => {
+                        cutover_at.get_or_insert_with(Instant::now);
+                        cutover.store(true, Ordering::Release);
                         // A full channel wakes the thread as well.
-                        held.kv.port.commands.try_send(Command::Wake).ok();
+                        task.kv.engine.commands.try_send(EngineCommand::Wake).ok();
                         continue;
                     }
                     Ok(_) => continue,
-                    Err(end) => return end,
+                    Err(outcome) => return outcome,
                 },
-                _ => return End::PeerGone,
+                _ => return LeaseOutcome::PeerLost,
             },
-            told = Work::next(&mut work) => match told {
-                Ok(told) => vec![told],
-                Err(end) => return end,
+            message = PrefillRequest::next_message(&mut prefill) => match message {
+                Ok(message) => vec![message],
+                Err(outcome) => return outcome,
             },
-            next = lent.recv(), if !gone => {
-                let Some((pins, last)) = part(held, next, attempt.is_some(), heard) else { return End::Aborted };
-                gone = match &last {
-                    Some(Told::Sealed) => attempt.is_none(),
-                    last => last.is_some(),
+            update = updates.recv(), if !done => {
+                let Some((pins, trailer)) = split_update(task, update, attempt.is_some(), cutover_at) else { return LeaseOutcome::Aborted };
+                done = match &trailer {
+                    Some(ProducerMsg::EndOfBlocks) => attempt.is_none(),
+                    trailer => trailer.is_some(),
                 };
-                match tell(held, &mut count, pins).await {
-                    Some(told) => told.into_iter().chain(last).collect(),
-                    // Its tokens go over in any case: what is not granted is computed there.
-                    None if gone => last.into_iter().collect(),
-                    None => return End::Broken,
+                match grant_next_blocks(task, &mut next_block, pins).await {
+                    Some(messages) => messages.into_iter().chain(trailer).collect(),
+                    // After cutover the tokens must be sent regardless; the consumer recomputes
+                    // missing blocks.
+                    None if done => trailer.into_iter().collect(),
+                    None => return LeaseOutcome::Failed,
                 }
             }
-            _ = alive.tick() => {
-                if held.kv.port.watchdog.silence() >= STUCK {
+            _ = heartbeat.tick() => {
+                if task.kv.engine.watchdog.time_since_progress() >= STALL_THRESHOLD {
                     continue;
                 }
-                vec![Told::Alive]
+                vec![ProducerMsg::Heartbeat]
             },
         };
-        if let Err(end) = say(tx, told).await {
-            return end;
+        if let Err(outcome) = send_to_consumer(tx, messages).await {
+            return outcome;
         }
     }
 }
 
-/// The next blocks of what leaves and what is said after them. `None` when it has ended and its taker has no use of the rest.
-fn part(held: &Held, next: Option<LentLive>, live: bool, heard: Option<Instant>) -> Option<(Blocks, Option<Told>)> {
-    let none = || Blocks::new(Vec::new(), &held.kv.port.returns);
-    match next {
-        Some(LentLive::Full { pins, first }) => Some((pins, (first && live).then_some(Told::Sealed))),
-        Some(LentLive::Last { pins, tokens, computed, left }) => {
-            let ran_on_us = heard.map(|heard| signed_us(left, heard));
-            let computed = u32::try_from(computed).unwrap_or(u32::MAX);
-            Some((pins, Some(Told::Last { tokens, computed, ran_on_us, left_us: us_since(left) })))
+/// Splits an update into blocks to grant and a message to send after them. Returns `None` if the
+/// migration was abandoned.
+fn split_update(task: &ProducerTask, update: Option<MigrationUpdate>, is_migration: bool, cutover_at: Option<Instant>) -> Option<(BlockGuard, Option<ProducerMsg>)> {
+    let no_blocks = || BlockGuard::new(Vec::new(), &task.kv.engine.release_queue);
+    match update {
+        Some(MigrationUpdate::FullBlocks { pins, initial }) => Some((pins, (initial && is_migration).then_some(ProducerMsg::EndOfBlocks))),
+        Some(MigrationUpdate::Cutover { pins, tokens, num_computed_tokens, paused_at }) => {
+            let cutover_delay_us = cutover_at.map(|cutover_at| signed_diff_us(paused_at, cutover_at));
+            let num_computed_tokens = u32::try_from(num_computed_tokens).unwrap_or(u32::MAX);
+            Some((pins, Some(ProducerMsg::Cutover { tokens, num_computed_tokens, cutover_delay_us, paused_for_us: us_since(paused_at) })))
         }
-        Some(LentLive::Over) => Some((none(), Some(Told::Over))),
-        // It has ended by itself: with its first token, if it was begun for the taker.
-        None => (!live).then(|| (none(), Some(Told::Sealed))),
+        Some(MigrationUpdate::Finished) => Some((no_blocks(), Some(ProducerMsg::Finished))),
+        // The sequence ended before cutover. For a prefill, its first token was also its last.
+        None => (!is_migration).then(|| (no_blocks(), Some(ProducerMsg::EndOfBlocks))),
     }
 }
 
-fn us_since(then: Instant) -> u64 {
-    u64::try_from(then.elapsed().as_micros()).unwrap_or(u64::MAX)
+fn us_since(start: Instant) -> u64 {
+    u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// From `from` to `to`, which may be before it, microseconds.
-fn signed_us(to: Instant, from: Instant) -> i64 {
+/// Returns `to - from` in microseconds.
+fn signed_diff_us(to: Instant, from: Instant) -> i64 {
     let us = |time: std::time::Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
     us(to.saturating_duration_since(from)) - us(from.saturating_duration_since(to))
 }
 
-/// Pins blocks for the ticket and grants them.
-async fn tell(held: &Held, count: &mut usize, pins: Blocks) -> Option<Vec<Told>> {
+async fn grant_next_blocks(task: &ProducerTask, next_block: &mut usize, pins: BlockGuard) -> Option<Vec<ProducerMsg>> {
     if pins.slots().is_empty() {
         return Some(Vec::new());
     }
-    let first = *count;
-    *count += pins.slots().len();
-    grant(held, first, pins).await.map(|told| vec![told])
+    let first = *next_block;
+    *next_block += pins.slots().len();
+    checksum_and_grant(task, first, pins).await.map(|message| vec![message])
 }

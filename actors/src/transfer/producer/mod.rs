@@ -1,6 +1,8 @@
-//! The producer side of a transfer: runs prefill if requested and grants blocks as they become ready.
+//! The producer side of a transfer: runs prefill if requested and grants blocks as they become
+//! ready.
 //!
-//! Each lease is served by one task owned by the worker. Dropping the task closes the lease and cancels the prefill.
+//! Each lease is served by one task owned by the worker. Dropping the task closes the lease and
+//! cancels the prefill.
 
 mod onboard;
 mod migration;
@@ -12,8 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
 use starling_engine::SubmitError;
@@ -21,177 +23,179 @@ use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::pool::BlockSlot;
-use starling_kv_transport::page_sum;
+use starling_kv_transport::page_checksum;
 use starling_protocol::model::ModelCard;
 use starling_protocol::sampling::StopParams;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::command::Command;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::request::AnswerStart;
-use crate::engine_handle::request::Delivery;
+use crate::engine_handle::request::ChoiceInput;
+use crate::engine_handle::request::RequestOutput;
 use crate::engine_handle::request::Submission;
-use super::agent::connector::KvFace;
+use super::agent::connector::KvConnector;
 use super::agent::lease_guards::ProducerLease;
 use super::agent::message::ProducerOp;
-use super::lease::End;
-use super::lease::Granted;
-use super::lease::producer::Word;
-use super::wire::KvAsk;
-use super::wire::KvOpened;
-use super::wire::Say;
-use super::wire::Told;
+use super::lease::LeaseOutcome;
+use super::lease::GrantedBlock;
+use super::lease::producer::LeaseOp;
+use super::wire::KvTransferRequest;
+use super::wire::KvTransferAccepted;
+use super::wire::ConsumerMsg;
+use super::wire::ProducerMsg;
 
-/// An engine that has not come round for this long is not vouched for.
-const STUCK: Duration = Duration::from_secs(10);
+/// Lease heartbeats stop when the engine has made no progress for this long.
+const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// An open producer lease and the request that it serves.
-pub(crate) struct Held {
-    pub(crate) kv: Arc<KvFace>,
-    ask: KvAsk,
+pub(crate) struct ProducerTask {
+    pub(crate) kv: Arc<KvConnector>,
+    request: KvTransferRequest,
     tokens: Arc<[TokenId]>,
     lease: ProducerLease,
     seed: HashSeed,
-    block_tokens: usize,
+    block_size: usize,
 }
 
-impl Held {
-    /// Opens a lease for `ask`. Also returns the encoded reply that accepts the consumer's stream.
-    pub(crate) async fn open(kv: Arc<KvFace>, ask: KvAsk, card: &ModelCard) -> Result<(Self, Bytes), Fault> {
-        let lease = kv.open(ask.asked.clone()).await?;
-        let reply = rmp_serde::to_vec(&KvOpened { ticket: lease.ticket, memory: lease.memory.clone(), shape: kv.shape })
-            .map_err(|error| Fault::new(FaultKind::Internal, format!("the reply could not be encoded: {error}")))?;
-        let tokens = ask.spec.prompt.as_slice().into();
-        let seed = ask.spec.hash_seed(card.hash_seed);
-        Ok((Self { kv, ask, tokens, lease, seed, block_tokens: card.block_tokens as usize }, reply.into()))
+impl ProducerTask {
+    /// Opens a lease for `request`. Also returns the encoded reply that accepts the consumer's
+    /// stream.
+    pub(crate) async fn open(kv: Arc<KvConnector>, request: KvTransferRequest, card: &ModelCard) -> Result<(Self, Bytes), RpcError> {
+        let lease = kv.open_producer_lease(request.lease_request.clone()).await?;
+        let reply = rmp_serde::to_vec(&KvTransferAccepted { lease_id: lease.lease_id, memory: lease.memory.clone(), kv_layout: kv.kv_layout })
+            .map_err(|error| RpcError::new(RpcErrorKind::Internal, format!("failed to encode reply: {error}")))?;
+        let tokens = request.spec.prompt.as_slice().into();
+        let seed = request.spec.hash_seed(card.hash_seed);
+        Ok((Self { kv, request, tokens, lease, seed, block_size: card.block_size as usize }, reply.into()))
     }
 }
 
-/// The sequence that computes the prompt.
-struct Work {
-    outbox: mpsc::Receiver<Delivery>,
-    verdict: Option<oneshot::Receiver<Result<u64, SubmitError>>>,
+/// A prefill that runs on behalf of the consumer.
+struct PrefillRequest {
+    outbox: mpsc::Receiver<RequestOutput>,
+    admission: Option<oneshot::Receiver<Result<u64, SubmitError>>>,
     cancel: CancelGuard,
 }
 
-impl Work {
-    /// Queues the prompt, with one token to answer unless the request is handed over with that.
-    fn begin(held: &Held) -> Result<Self, TrySendError<()>> {
-        let spec = &held.ask.spec;
-        let key = held.kv.port.key();
+impl PrefillRequest {
+    /// Submits the prompt. Output is limited to one token unless the sequence will migrate after
+    /// prefill.
+    fn submit(task: &ProducerTask) -> Result<Self, TrySendError<()>> {
+        let spec = &task.request.spec;
+        let key = task.kv.engine.allocate_key();
         let (sender, outbox) = mpsc::channel(4);
-        let (verdict, answer) = oneshot::channel();
+        let (admission, admission_rx) = oneshot::channel();
         let submission = Submission {
             key,
-            hash_seed: held.seed,
-            answers: vec![AnswerStart { choice: 0, tokens: held.tokens.clone(), answered: 0 }],
+            hash_seed: task.seed,
+            choices: vec![ChoiceInput { choice: 0, tokens: task.tokens.clone(), num_output_tokens: 0 }],
             sampling: spec.sampling.clone(),
-            stop: StopParams { tokens_max: if held.ask.whole { spec.stop.tokens_max } else { 1 }, ..spec.stop.clone() },
+            stop: StopParams { max_tokens: if task.request.migrate_after_prefill { spec.stop.max_tokens } else { 1 }, ..spec.stop.clone() },
             logprobs: spec.logprobs,
-            guide: spec.guide.clone(),
-            priority: held.ask.priority,
+            structured_output: spec.structured_output.clone(),
+            priority: task.request.priority,
             outbox: sender,
-            verdict,
+            admission,
         };
-        let cancel = CancelGuard { port: held.kv.port.clone(), key, ended: false };
-        let sent = held.kv.port.commands.try_send(Command::Submit(Box::new(submission)));
+        let cancel = CancelGuard { engine: task.kv.engine.clone(), key, finished: false };
+        let sent = task.kv.engine.commands.try_send(EngineCommand::Submit(Box::new(submission)));
         sent.map_err(|error| match error {
             TrySendError::Full(_) => TrySendError::Full(()),
             TrySendError::Disconnected(_) => TrySendError::Disconnected(()),
         })?;
-        Ok(Self { outbox, verdict: Some(answer), cancel })
+        Ok(Self { outbox, admission: Some(admission_rx), cancel })
     }
 
-    /// The engine's next word; never again once it has ended well.
-    async fn next(work: &mut Option<Self>) -> Result<Told, End> {
+    /// Returns the next output frame. Never resolves once the prefill has finished.
+    async fn next_message(prefill: &mut Option<Self>) -> Result<ProducerMsg, LeaseOutcome> {
         loop {
-            let Some(working) = work else { return std::future::pending().await };
-            if let Some(verdict) = &mut working.verdict {
-                let taken = verdict.await.is_ok_and(|verdict| verdict.is_ok());
-                working.verdict = None;
-                if !taken {
-                    return Err(End::Broken);
+            let Some(running) = prefill else { return std::future::pending().await };
+            if let Some(admission) = &mut running.admission {
+                let admitted = admission.await.is_ok_and(|admission| admission.is_ok());
+                running.admission = None;
+                if !admitted {
+                    return Err(LeaseOutcome::Failed);
                 }
             }
-            match working.outbox.recv().await {
-                Some(Delivery::Frame(frame)) => return Ok(Told::Frame(frame)),
-                Some(Delivery::End | Delivery::Moved) => {
-                    working.cancel.ended = true;
-                    *work = None;
+            match running.outbox.recv().await {
+                Some(RequestOutput::Frame(frame)) => return Ok(ProducerMsg::Frame(frame)),
+                Some(RequestOutput::End | RequestOutput::MigratedOut) => {
+                    running.cancel.finished = true;
+                    *prefill = None;
                 }
-                Some(Delivery::Fail(_) | Delivery::From(_)) | None => return Err(End::Broken),
+                Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => return Err(LeaseOutcome::Failed),
             }
         }
     }
 }
 
-/// Serves a ticket until it ends.
-pub(crate) async fn hold(mut held: Held, tx: StreamTx, mut rx: StreamRx, context: Context) {
-    let end = tokio::select! {
+/// Serves a lease until it ends.
+pub(crate) async fn serve_lease(mut task: ProducerTask, tx: StreamTx, mut rx: StreamRx, context: Context) {
+    let outcome = tokio::select! {
         biased;
-        end = held.lease.ended() => end,
-        end = async {
-            match held.ask.live {
-                None if !(held.ask.compute && held.ask.whole) => prefix::serve(&held, &tx, &mut rx).await,
-                live => migration::serve(&held, live, &tx, &mut rx).await,
+        outcome = task.lease.ended() => outcome,
+        outcome = async {
+            match task.request.migrating_attempt {
+                None if !(task.request.run_prefill && task.request.migrate_after_prefill) => prefix::serve(&task, &tx, &mut rx).await,
+                attempt => migration::serve(&task, attempt, &tx, &mut rx).await,
             }
-        } => end,
-        () = tokio::time::sleep(context.time_left) => End::Aborted,
+        } => outcome,
+        () = tokio::time::sleep(context.time_left) => LeaseOutcome::Aborted,
     };
-    held.lease.close(end);
-    match end {
-        End::Complete => tx.end(),
-        other => tx.fail(Fault::new(FaultKind::Unavailable, format!("the ticket ended: {}", other.label()))),
+    task.lease.close(outcome);
+    match outcome {
+        LeaseOutcome::Complete => tx.end(),
+        other => tx.fail(RpcError::new(RpcErrorKind::Unavailable, format!("KV lease ended: {}", other.label()))),
     }
     drop(rx);
 }
 
-/// Tells the taker, in order.
-async fn say(tx: &StreamTx, told: Vec<Told>) -> Result<(), End> {
-    for told in told {
-        let bytes = rmp_serde::to_vec(&told).map_err(|_| End::Broken)?;
-        tx.send(bytes.into()).await.map_err(|_| End::PeerGone)?;
+async fn send_to_consumer(tx: &StreamTx, messages: Vec<ProducerMsg>) -> Result<(), LeaseOutcome> {
+    for message in messages {
+        let bytes = rmp_serde::to_vec(&message).map_err(|_| LeaseOutcome::Failed)?;
+        tx.send(bytes.into()).await.map_err(|_| LeaseOutcome::PeerLost)?;
     }
     Ok(())
 }
 
-/// Takes a word of the taker. Without an end the ticket goes on; an unreadable word or one of another attempt is a renewal
-/// that renews nothing.
-async fn hear(held: &Held, bytes: &[u8]) -> Result<Word, End> {
-    let Ok(Say { ticket, attempt, word }) = rmp_serde::from_slice(bytes) else { return Ok(Word::Renew) };
-    if ticket != held.lease.ticket || attempt != held.ask.asked.attempt {
-        return Ok(Word::Renew);
+/// Applies a consumer message; `Err` ends the lease. Malformed or stale messages return `Renew`
+/// without extending the lease.
+async fn handle_consumer_message(task: &ProducerTask, bytes: &[u8]) -> Result<LeaseOp, LeaseOutcome> {
+    let Ok(ConsumerMsg { lease_id, attempt, op }) = rmp_serde::from_slice(bytes) else { return Ok(LeaseOp::Renew) };
+    if lease_id != task.lease.lease_id || attempt != task.request.lease_request.attempt {
+        return Ok(LeaseOp::Renew);
     }
-    held.lease.call(|reply| ProducerOp::Apply { attempt, op: word, reply }).await.map_err(|_| End::Expired)?;
-    match word {
-        Word::Renew | Word::Cut => Ok(word),
-        Word::Complete => Err(End::Complete),
-        Word::Abort => Err(End::Aborted),
+    task.lease.call(|reply| ProducerOp::Apply { attempt, op, reply }).await.map_err(|_| LeaseOutcome::Expired)?;
+    match op {
+        LeaseOp::Renew | LeaseOp::Cutover => Ok(op),
+        LeaseOp::Complete => Err(LeaseOutcome::Complete),
+        LeaseOp::Abort => Err(LeaseOutcome::Aborted),
     }
 }
 
-/// Checksums pinned blocks and grants the consumer read access. `first` is the index of the first one in the sequence.
-async fn grant(held: &Held, first: usize, pins: Blocks) -> Option<Told> {
-    let memory = held.kv.memory.clone();
-    let (granted, pins) = tokio::task::spawn_blocking(move || (sums(&memory, first, pins.slots()), pins)).await.ok()?;
-    issue(held, pins, granted?).await
+/// Checksums pinned blocks and grants the consumer read access. `first_block` is their start index
+/// in the sequence.
+async fn checksum_and_grant(task: &ProducerTask, first_block: usize, pins: BlockGuard) -> Option<ProducerMsg> {
+    let memory = task.kv.memory.clone();
+    let (granted, pins) = tokio::task::spawn_blocking(move || (checksum_blocks(&memory, first_block, pins.slots()), pins)).await.ok()?;
+    issue_grant(task, pins, granted?).await
 }
 
 /// Grants read access to pinned blocks whose checksums are known.
-async fn issue(held: &Held, pins: Blocks, granted: Vec<Granted>) -> Option<Told> {
-    let token = held.lease.call(|reply| ProducerOp::Grant { pins, reply }).await.ok()?;
-    Some(Told::Blocks(token, granted))
+async fn issue_grant(task: &ProducerTask, pins: BlockGuard, granted: Vec<GrantedBlock>) -> Option<ProducerMsg> {
+    let token = task.lease.call(|reply| ProducerOp::Grant { pins, reply }).await.ok()?;
+    Some(ProducerMsg::Blocks(token, granted))
 }
 
-/// Sums of pinned blocks, which nobody writes.
-fn sums(memory: &KvMemory, first: usize, slots: &[BlockSlot]) -> Option<Vec<Granted>> {
+/// Pinned blocks are not written to, so the checksums stay valid.
+fn checksum_blocks(memory: &KvMemory, first_block: usize, slots: &[BlockSlot]) -> Option<Vec<GrantedBlock>> {
     let mut bytes = vec![0; usize::try_from(memory.block_bytes).ok()?];
     let mut granted = Vec::with_capacity(slots.len());
-    for (index, slot) in (first..).zip(slots) {
+    for (index, slot) in (first_block..).zip(slots) {
         memory.region.read(u64::from(slot.0) * memory.block_bytes, &mut bytes)?;
-        granted.push(Granted { index: u32::try_from(index).ok()?, slot: *slot, checksum: page_sum(&bytes), wave: 0 });
+        granted.push(GrantedBlock { index: u32::try_from(index).ok()?, slot: *slot, checksum: page_checksum(&bytes), grant_index: 0 });
     }
     Some(granted)
 }

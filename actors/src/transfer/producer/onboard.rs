@@ -1,11 +1,9 @@
-//! What a holder has of a chain on its lower tiers, read into room of its device for a taker.
+//! Onboards offloaded blocks into the device pool so that a consumer can pull them.
 //!
-//! Called by [`crate::transfer::producer`] once the device has no more of it. The engine gives room between two of its steps; everything else
-//! happens beside it, on a blocking thread: the tiers' threads read and verify, and what came is compared with what was asked for,
-//! written to its room and summed for the grant. The room goes back with the ticket: the taker has the blocks then, and the tiers
-//! still have them. Never: grants a block that is not the one that was asked for; waits longer than [`LIMIT`].
-//! Bounds: [`KvFace::raises`] chains at a time for one worker; room as the engine gives it to guests; [`FILLED_MAX`] parts on their way.
-//! Whatever goes wrong, the rest does not come, and the taker computes it.
+//! The engine thread only reserves blocks. A blocking thread checks each block against the
+//! requested prefix, copies it and computes its checksum. The device copies are released with the
+//! lease. On any failure onboarding stops and the consumer recomputes the rest.
+//! [`KvConnector::onboard_permits`] limits concurrency.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,138 +13,133 @@ use starling_engine::backend::KvMemory;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::index::Tier;
-use starling_kv::offload::Reading;
-use starling_kv::offload::TierBlock;
-use starling_kv_transport::page_sum;
+use starling_kv::offload::BlockReadStream;
+use starling_kv::offload::OffloadedBlock;
+use starling_kv_transport::page_checksum;
 use starling_metrics::Metric;
 use tokio::sync::SemaphorePermit;
 use tokio::sync::mpsc;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::command::Room;
-use crate::engine_handle::handle::Port;
-use crate::transfer::agent::connector::KvFace;
-use crate::transfer::lease::Granted;
-use super::Held;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::command::BlockReservation;
+use crate::engine_handle::handle::EngineHandle;
+use crate::transfer::agent::connector::KvConnector;
+use crate::transfer::lease::GrantedBlock;
+use super::ProducerTask;
 
-/// Longest that one chain is read. A taker that computes sooner ends its ticket before.
-const LIMIT: Duration = Duration::from_secs(3);
-/// Parts that wait to be granted.
-const FILLED_MAX: usize = 4;
-/// Blocks that are granted together when they are there together.
-const PART: usize = 8;
-/// How often room is asked for, half as much each time.
-const ROOM_TRIES: u32 = 3;
+/// Time limit for reading one prefix. The consumer may close its lease earlier.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_QUEUED_BATCHES: usize = 4;
+/// Maximum blocks per grant. Smaller batches are sent when the next block is not yet available.
+const MAX_BATCH_BLOCKS: usize = 8;
+const MAX_RESERVE_ATTEMPTS: u32 = 3;
 
-/// Blocks that are in their room, for one grant.
+/// Blocks copied to the device pool, ready for one grant.
 #[derive(Debug)]
-pub(super) struct Filled {
-    /// Their room.
-    pub(super) pins: Blocks,
-    /// What they are.
-    pub(super) granted: Vec<Granted>,
+pub(super) struct OnboardedBlocks {
+    pub(super) pins: BlockGuard,
+    pub(super) granted: Vec<GrantedBlock>,
 }
 
-/// Begins to read what follows the first `from` blocks of a chain. What is received are its next blocks, in order, until no more
-/// comes.
-pub(super) fn raise(held: &Held, hashes: &[BlockHash], from: usize) -> mpsc::Receiver<Filled> {
-    let (sender, filled) = mpsc::channel(FILLED_MAX);
-    let chain = Chain {
+/// Starts onboarding `hashes[first_block..]`. The receiver yields the blocks in order.
+pub(super) fn start_onboarding(task: &ProducerTask, hashes: &[BlockHash], first_block: usize) -> mpsc::Receiver<OnboardedBlocks> {
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
+    let job = OnboardJob {
         hashes: hashes.to_vec(),
-        tokens: held.tokens.clone(),
-        block_tokens: held.block_tokens,
-        from,
-        memory: held.kv.memory.clone(),
+        tokens: task.tokens.clone(),
+        block_size: task.block_size,
+        first_block,
+        memory: task.kv.memory.clone(),
     };
-    // Refused when the worker died just now: then nothing comes.
-    held.kv.port.tasks.spawn(run(held.kv.clone(), chain, sender));
-    filled
+    // If the worker has stopped, the task is dropped and the channel closes.
+    task.kv.engine.tasks.spawn(run(task.kv.clone(), job, sender));
+    receiver
 }
 
-/// What is wanted and where it goes.
-struct Chain {
+struct OnboardJob {
     hashes: Vec<BlockHash>,
     tokens: Arc<[TokenId]>,
-    block_tokens: usize,
+    block_size: usize,
     /// The first block that is not on the device.
-    from: usize,
+    first_block: usize,
     memory: KvMemory,
 }
 
-impl Chain {
-    /// Writes a block to its room if it is the one at this place of the chain.
-    fn place(&self, at: usize, block: &TierBlock, slot: BlockSlot) -> Option<Granted> {
-        let parent = at.checked_sub(1).and_then(|before| self.hashes.get(before)).copied();
-        let tokens = self.tokens.get(at * self.block_tokens..(at + 1) * self.block_tokens)?;
+impl OnboardJob {
+    /// Copies `block` into `slot` if its hash, parent and tokens match position `index` of the
+    /// prefix.
+    fn write_block(&self, index: usize, block: &OffloadedBlock, slot: BlockSlot) -> Option<GrantedBlock> {
+        let parent = index.checked_sub(1).and_then(|previous| self.hashes.get(previous)).copied();
+        let tokens = self.tokens.get(index * self.block_size..(index + 1) * self.block_size)?;
         let bytes: &[u8] = &block.bytes;
-        let right = Some(&block.hash) == self.hashes.get(at) && block.parent == parent && *block.tokens == *tokens;
-        if !right || bytes.len() as u64 != self.memory.block_bytes {
+        let matches = Some(&block.hash) == self.hashes.get(index) && block.parent == parent && *block.tokens == *tokens;
+        if !matches || bytes.len() as u64 != self.memory.block_bytes {
             return None;
         }
         self.memory.region.write(u64::from(slot.0) * self.memory.block_bytes, bytes)?;
-        Some(Granted { index: u32::try_from(at).ok()?, slot, checksum: page_sum(bytes), wave: 0 })
+        Some(GrantedBlock { index: u32::try_from(index).ok()?, slot, checksum: page_checksum(bytes), grant_index: 0 })
     }
 }
 
-async fn run(kv: Arc<KvFace>, chain: Chain, sender: mpsc::Sender<Filled>) {
-    let fetching = async {
-        let permit = kv.raises.try_acquire().ok()?;
-        let reading = kv.lower.as_ref()?.read(chain.hashes.get(chain.from..)?, LIMIT)?;
-        let room = room(&kv.port, reading.blocks()).await?;
-        Some((permit, reading, room))
+async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<OnboardedBlocks>) {
+    let setup = async {
+        let permit = kv.onboard_permits.try_acquire().ok()?;
+        let reader = kv.tier_reader.as_ref()?.read(job.hashes.get(job.first_block..)?, READ_TIMEOUT)?;
+        let reserved = reserve_up_to(&kv.engine, reader.num_blocks()).await?;
+        Some((permit, reader, reserved))
     };
-    let begun: Option<(SemaphorePermit<'_>, Reading, Blocks)> = tokio::select! {
+    let started: Option<(SemaphorePermit<'_>, BlockReadStream, BlockGuard)> = tokio::select! {
         biased;
         () = sender.closed() => None,
-        begun = fetching => begun,
+        started = setup => started,
     };
-    let Some((_permit, reading, room)) = begun else { return };
-    // It has its own limit, and ends sooner when nobody wants the blocks any more.
-    if tokio::task::spawn_blocking(move || fill(&chain, reading, room, &sender)).await.is_err() {
-        tracing::error!("reading blocks of a lower tier for another worker panicked");
+    let Some((_permit, reader, reserved)) = started else { return };
+    // The copy ends at `READ_TIMEOUT`, or earlier if the receiver is dropped.
+    if tokio::task::spawn_blocking(move || copy_to_device(&job, reader, reserved, &sender)).await.is_err() {
+        tracing::error!("onboarding blocks for a peer panicked");
     }
 }
 
-/// Room for so many blocks, or for a part of them when others have the rest.
-async fn room(port: &Port, blocks: usize) -> Option<Blocks> {
-    for halved in 0..ROOM_TRIES {
-        if let Some(Room { room, .. }) = port.reserve_blocks(Vec::new(), Arc::default(), (blocks >> halved).max(1)).await.ok()? {
-            return Some(room);
+/// Reserves up to `blocks` blocks, halving the count after each failed attempt.
+async fn reserve_up_to(engine: &EngineHandle, blocks: usize) -> Option<BlockGuard> {
+    for attempt in 0..MAX_RESERVE_ATTEMPTS {
+        if let Some(BlockReservation { reserved, .. }) = engine.reserve_blocks(Vec::new(), Arc::default(), (blocks >> attempt).max(1)).await.ok()? {
+            return Some(reserved);
         }
     }
     None
 }
 
-/// Reads, compares, writes and hands on, as long as somebody takes it.
-fn fill(chain: &Chain, mut reading: Reading, mut room: Blocks, sender: &mpsc::Sender<Filled>) {
-    let wanted = reading.blocks().min(room.slots().len());
-    let (mut came, mut part) = (0, Vec::with_capacity(PART));
-    while came < wanted {
-        let slot = room.slots()[part.len()];
-        let next = reading.next_block().and_then(|(tier, block)| {
-            let granted = chain.place(chain.from + came, &block, slot)?;
+/// Copies blocks into `reserved` and sends them in batches.
+fn copy_to_device(job: &OnboardJob, mut reader: BlockReadStream, mut reserved: BlockGuard, sender: &mpsc::Sender<OnboardedBlocks>) {
+    let total = reader.num_blocks().min(reserved.slots().len());
+    let (mut copied, mut batch) = (0, Vec::with_capacity(MAX_BATCH_BLOCKS));
+    while copied < total {
+        let slot = reserved.slots()[batch.len()];
+        let next = reader.next_block().and_then(|(tier, block)| {
+            let granted = job.write_block(job.first_block + copied, &block, slot)?;
             Some((tier, granted))
         });
         let Some((tier, granted)) = next else { break };
-        metrics::counter!(Metric::TransferRaised.name(), "outcome" => name(tier)).increment(1);
-        part.push(granted);
-        came += 1;
-        if part.len() == PART || came == wanted || !reading.is_here() {
-            let granted = std::mem::take(&mut part);
-            let pins = room.split_front(granted.len());
-            if sender.blocking_send(Filled { pins, granted }).is_err() {
-                // Its ticket is over.
+        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => tier_label(tier)).increment(1);
+        batch.push(granted);
+        copied += 1;
+        if batch.len() == MAX_BATCH_BLOCKS || copied == total || !reader.is_next_ready() {
+            let granted = std::mem::take(&mut batch);
+            let pins = reserved.split_front(granted.len());
+            if sender.blocking_send(OnboardedBlocks { pins, granted }).is_err() {
+                // The lease has ended.
                 return;
             }
         }
     }
-    if came < wanted {
-        metrics::counter!(Metric::TransferRaised.name(), "outcome" => "lost").increment((wanted - came) as u64);
-        tracing::debug!(came, wanted, "blocks of a lower tier did not come for another worker");
+    if copied < total {
+        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => "lost").increment((total - copied) as u64);
+        tracing::debug!(copied, total, "failed to onboard all blocks requested by a peer");
     }
 }
 
-const fn name(tier: Tier) -> &'static str {
+const fn tier_label(tier: Tier) -> &'static str {
     match tier {
         Tier::Device => "device",
         Tier::Host => "host",

@@ -1,7 +1,4 @@
-//! What a holder gives of a chain: what is on its device, or becomes ready there; then what its lower tiers still have.
-//!
-//! Called by [`crate::transfer::producer`] for a ticket whose request does not run here. Never: a block before those that come before it in
-//! the chain. Bounds: those of the ticket. Whatever ends the ticket drops what is on its way, and its guards give it back.
+//! Grants the blocks of a prefix in order: first from the device pool, then from the offload tiers.
 
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
@@ -11,141 +8,138 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio::time::interval;
 
-use crate::engine_handle::command::Command;
-use crate::engine_handle::command::Lent;
-use crate::engine_handle::command::Watch;
-use crate::transfer::lease::End;
-use crate::transfer::lease::Limits;
-use crate::transfer::wire::Told;
-use super::Held;
-use super::STUCK;
-use super::Work;
-use super::grant;
-use super::hear;
-use super::issue;
-use super::onboard::Filled;
-use super::onboard::raise;
-use super::say;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::command::PinnedBlocks;
+use crate::engine_handle::command::PrefixWatch;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::LeaseLimits;
+use crate::transfer::wire::ProducerMsg;
+use super::ProducerTask;
+use super::STALL_THRESHOLD;
+use super::PrefillRequest;
+use super::checksum_and_grant;
+use super::handle_consumer_message;
+use super::issue_grant;
+use super::onboard::OnboardedBlocks;
+use super::onboard::start_onboarding;
+use super::send_to_consumer;
 
-/// A chain that is given away.
-struct Giving<'a> {
-    held: &'a Held,
+struct PrefixSender<'a> {
+    task: &'a ProducerTask,
     hashes: Vec<BlockHash>,
-    from: Origin,
-    /// Blocks given so far, from the first one on.
-    count: usize,
+    source: BlockSource,
+    num_granted: usize,
 }
 
-/// Where its next blocks come from.
-enum Origin {
-    Device(mpsc::Receiver<Lent>),
-    Lower(mpsc::Receiver<Filled>),
-    /// It is all given.
-    Nowhere,
+enum BlockSource {
+    Device(mpsc::Receiver<PinnedBlocks>),
+    Offload(mpsc::Receiver<OnboardedBlocks>),
+    Exhausted,
 }
 
-/// The next blocks of a chain; `None` when no more come from there.
-enum Part {
-    Device(Option<Lent>),
-    Lower(Option<Filled>),
+/// The next blocks of a prefix; `None` when their source has closed.
+enum BlockBatch {
+    Device(Option<PinnedBlocks>),
+    Offload(Option<OnboardedBlocks>),
 }
 
-impl<'a> Giving<'a> {
-    /// Asks the engine to lend the chain. `None` when it is too busy to hear of it.
-    fn begin(held: &'a Held, work: Option<&Work>) -> Option<Self> {
-        let mut hashes = block_hashes(held.seed, &held.tokens, held.block_tokens);
-        hashes.truncate(held.ask.blocks as usize);
-        let (sender, lent) = mpsc::channel(hashes.len() + 2);
-        let key = work.map(|work| work.cancel.key);
-        let watch = Watch { hashes: hashes.clone(), tokens: held.tokens.clone(), work: key, lent: sender, count: 0 };
-        held.kv.port.commands.try_send(Command::Lend(Box::new(watch))).ok()?;
-        Some(Self { held, hashes, from: Origin::Device(lent), count: 0 })
+impl<'a> PrefixSender<'a> {
+    /// Starts pinning the prefix. Returns `None` if the command channel is full or closed.
+    fn start(task: &'a ProducerTask, prefill: Option<&PrefillRequest>) -> Option<Self> {
+        let mut hashes = block_hashes(task.seed, &task.tokens, task.block_size);
+        hashes.truncate(task.request.max_blocks as usize);
+        let (sender, pinned_rx) = mpsc::channel(hashes.len() + 2);
+        let key = prefill.map(|prefill| prefill.cancel.key);
+        let watch = PrefixWatch { hashes: hashes.clone(), tokens: task.tokens.clone(), prefill: key, pinned_tx: sender, num_pinned: 0 };
+        task.kv.engine.commands.try_send(EngineCommand::PinPrefix(Box::new(watch))).ok()?;
+        Some(Self { task, hashes, source: BlockSource::Device(pinned_rx), num_granted: 0 })
     }
 
-    /// The next part; never once all is given.
-    async fn part(&mut self) -> Part {
-        match &mut self.from {
-            Origin::Device(lent) => Part::Device(lent.recv().await),
-            Origin::Lower(filled) => Part::Lower(filled.recv().await),
-            Origin::Nowhere => std::future::pending().await,
+    /// Never resolves once all sources are exhausted.
+    async fn next_batch(&mut self) -> BlockBatch {
+        match &mut self.source {
+            BlockSource::Device(pinned_rx) => BlockBatch::Device(pinned_rx.recv().await),
+            BlockSource::Offload(onboarded_rx) => BlockBatch::Offload(onboarded_rx.recv().await),
+            BlockSource::Exhausted => std::future::pending().await,
         }
     }
 
-    /// What is said of a part. `None` when it cannot be given.
-    async fn tell(&mut self, part: Part) -> Option<Vec<Told>> {
-        let mut told = Vec::new();
-        match part {
-            Part::Device(next) => {
-                let Lent { pins, sealed } = next?;
+    /// Grants a batch and returns the messages for the consumer, or `None` on failure.
+    async fn grant_batch(&mut self, batch: BlockBatch) -> Option<Vec<ProducerMsg>> {
+        let mut messages = Vec::new();
+        match batch {
+            BlockBatch::Device(next) => {
+                let PinnedBlocks { pins, is_last } = next?;
                 if !pins.slots().is_empty() {
-                    let first = self.count;
-                    self.count += pins.slots().len();
-                    told.push(grant(self.held, first, pins).await?);
+                    let first = self.num_granted;
+                    self.num_granted += pins.slots().len();
+                    messages.push(checksum_and_grant(self.task, first, pins).await?);
                 }
-                if sealed && !self.descend() {
-                    self.from = Origin::Nowhere;
-                    told.push(Told::Sealed);
+                if is_last && !self.try_start_onboarding() {
+                    self.source = BlockSource::Exhausted;
+                    messages.push(ProducerMsg::EndOfBlocks);
                 }
             }
-            Part::Lower(Some(Filled { pins, granted })) => {
-                told.push(issue(self.held, pins, granted).await?);
+            BlockBatch::Offload(Some(OnboardedBlocks { pins, granted })) => {
+                messages.push(issue_grant(self.task, pins, granted).await?);
             }
-            Part::Lower(None) => {
-                self.from = Origin::Nowhere;
-                told.push(Told::Sealed);
+            BlockBatch::Offload(None) => {
+                self.source = BlockSource::Exhausted;
+                messages.push(ProducerMsg::EndOfBlocks);
             }
         }
-        Some(told)
+        Some(messages)
     }
 
-    /// Goes on with what lies below the device, when that may have more. What is computed for the taker comes from the device alone.
-    fn descend(&mut self) -> bool {
-        // What the taker has already need not be read.
-        let next = self.count.max(self.held.ask.first as usize);
-        let more = !self.held.ask.compute && self.held.kv.lower.is_some() && next < self.hashes.len();
+    /// Switches to the offload tiers if they may hold more blocks. A prefill is served from the
+    /// device only.
+    fn try_start_onboarding(&mut self) -> bool {
+        // Skip blocks that the consumer already has.
+        let next = self.num_granted.max(self.task.request.first_block as usize);
+        let more = !self.task.request.run_prefill && self.task.kv.tier_reader.is_some() && next < self.hashes.len();
         if more {
-            self.from = Origin::Lower(raise(self.held, &self.hashes, next));
+            self.source = BlockSource::Offload(start_onboarding(self.task, &self.hashes, next));
         }
         more
     }
 }
 
-/// Serves a ticket until it ends.
-pub(super) async fn serve(held: &Held, tx: &StreamTx, rx: &mut StreamRx) -> End {
-    let mut work = match held.ask.compute.then(|| Work::begin(held)).transpose() {
-        Ok(work) => work,
-        Err(_) => return End::Broken,
+/// Serves a lease until it ends.
+pub(super) async fn serve(task: &ProducerTask, tx: &StreamTx, rx: &mut StreamRx) -> LeaseOutcome {
+    let mut prefill = match task.request.run_prefill.then(|| PrefillRequest::submit(task)).transpose() {
+        Ok(prefill) => prefill,
+        Err(_) => return LeaseOutcome::Failed,
     };
-    let Some(mut giving) = Giving::begin(held, work.as_ref()) else { return End::Broken };
-    let mut alive = interval(Limits::default().lease / 4);
-    alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let Some(mut sender) = PrefixSender::start(task, prefill.as_ref()) else { return LeaseOutcome::Failed };
+    let mut heartbeat = interval(LeaseLimits::default().ttl / 4);
+    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let told = tokio::select! {
+        let messages = tokio::select! {
             biased;
-            said = rx.recv() => match said {
-                Some(Ok(bytes)) => match hear(held, &bytes).await {
-                    Err(end) => return end,
+            incoming = rx.recv() => match incoming {
+                Some(Ok(bytes)) => match handle_consumer_message(task, &bytes).await {
+                    Err(outcome) => return outcome,
                     Ok(_) => continue,
                 },
-                _ => return End::PeerGone,
+                _ => return LeaseOutcome::PeerLost,
             },
-            told = Work::next(&mut work) => match told {
-                Ok(told) => vec![told],
-                Err(end) => return end,
+            output = PrefillRequest::next_message(&mut prefill) => match output {
+                Ok(message) => vec![message],
+                Err(outcome) => return outcome,
             },
-            part = giving.part() => match giving.tell(part).await {
-                Some(told) => told,
-                None => return End::Broken,
+            batch = sender.next_batch() => match sender.grant_batch(batch).await {
+                Some(messages) => messages,
+                None => return LeaseOutcome::Failed,
             },
-            _ = alive.tick() => {
-                if held.kv.port.watchdog.silence() >= STUCK {
+            _ = heartbeat.tick() => {
+                if task.kv.engine.watchdog.time_since_progress() >= STALL_THRESHOLD {
                     continue;
                 }
-                vec![Told::Alive]
+                vec![ProducerMsg::Heartbeat]
             },
         };
-        if let Err(end) = say(tx, told).await {
-            return end;
+        if let Err(outcome) = send_to_consumer(tx, messages).await {
+            return outcome;
         }
     }
 }

@@ -1,14 +1,14 @@
-//! Rows of the fault list at the door of a real worker: tickets opened by hand, takers that leave, holders that die.
+//! Lease failures against a running worker: expiry, stale attempts, disconnects and restarts.
 
 use futures::FutureExt;
-use crate::transfer::lease::consumer::Wanted;
+use crate::transfer::lease::consumer::ConsumerLeaseSpec;
 use crate::transfer::agent::message::ProducerOp;
 use std::time::Duration;
 use std::time::Instant;
 
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_cluster::transport::stream::StreamError;
 use starling_engine::backend::KvMemory;
 use starling_ids::AttemptId;
@@ -22,261 +22,260 @@ use starling_kv_transport::FabricConfig;
 use starling_kv_transport::GrantToken;
 use starling_kv_transport::HostId;
 use starling_kv_transport::Page;
-use starling_kv_transport::Refusal;
+use starling_kv_transport::PeerRejection;
 use starling_kv_transport::Region;
 use starling_kv_transport::TransferError;
 
-use super::answer;
-use super::empty;
-use super::long;
-use super::roles;
-use super::simulated;
-use super::tickets;
-use crate::test_harness::Rig;
+use super::generate_with_record;
+use super::wait_until_released;
+use super::long_spec;
+use super::assign_roles;
+use super::simulated_model;
+use super::lease_counts;
+use crate::test_harness::TestNode;
 use crate::test_harness::eventually;
-use crate::test_harness::within;
-use crate::transfer::KvFace;
-use crate::transfer::lease::Granted;
-use crate::transfer::lease::HolderTicket;
-use crate::transfer::lease::Limits;
-use crate::transfer::lease::Party;
-use crate::transfer::lease::TakerTicket;
-use crate::transfer::lease::producer::Asked;
-use crate::transfer::lease::producer::Word;
-use crate::transfer::wire::KvAsk;
-use crate::transfer::wire::KvOpened;
-use crate::transfer::wire::Say;
-use crate::transfer::wire::Told;
-use starling_protocol::disagg::Role;
+use crate::test_harness::with_timeout;
+use crate::transfer::KvConnector;
+use crate::transfer::lease::GrantedBlock;
+use crate::transfer::lease::ProducerLeaseId;
+use crate::transfer::lease::LeaseLimits;
+use crate::transfer::lease::TransferPeer;
+use crate::transfer::lease::ConsumerLeaseId;
+use crate::transfer::lease::producer::LeaseRequest;
+use crate::transfer::lease::producer::LeaseOp;
+use crate::transfer::wire::KvTransferRequest;
+use crate::transfer::wire::KvTransferAccepted;
+use crate::transfer::wire::ConsumerMsg;
+use crate::transfer::wire::ProducerMsg;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 
-/// Somebody who asks the first worker for blocks and may do it wrongly.
-struct Hand<'a> {
-    rig: &'a Rig,
-    face: std::sync::Arc<KvFace>,
+/// Drives the lease protocol of worker 0 manually, including invalid sequences.
+struct TestConsumer<'a> {
+    harness: &'a TestNode,
+    kv: std::sync::Arc<KvConnector>,
     request: RequestId,
     spec: GenerateSpec,
 }
 
-impl<'a> Hand<'a> {
-    /// Asks for the blocks of a prompt of 700 tokens that the worker has.
-    async fn new(rig: &'a Rig, salt: &str) -> Self {
-        let spec = long(3, 700, salt);
-        answer(rig, spec.clone()).await;
-        let face = rig.node.workers()[0].kv.now().expect("its memory can be reached");
-        Self { rig, face, request: RequestId(rand::random()), spec }
+impl<'a> TestConsumer<'a> {
+    /// Caches a 700-token prompt on the worker.
+    async fn new(harness: &'a TestNode, salt: &str) -> Self {
+        let spec = long_spec(3, 700, salt);
+        generate_with_record(harness, spec.clone()).await;
+        let kv = harness.node.workers()[0].kv.get().expect("KV connector");
+        Self { harness, kv, request: RequestId(rand::random()), spec }
     }
 
     fn memory(&self) -> &KvMemory {
-        &self.face.memory
+        &self.kv.memory
     }
 
-    fn asked(&self, attempt: u32) -> Asked {
-        let node = starling_ids::NodeId::new("somebody").expect("name");
-        let taker = Party { worker: WorkerId { node, index: 9 }, incarnation: self.face.party.incarnation };
-        Asked {
-            taker,
-            ticket: TakerTicket(77),
-            holder: self.face.party.clone(),
+    fn lease_request(&self, attempt: u32) -> LeaseRequest {
+        let node = starling_ids::NodeId::new("consumer").expect("name");
+        let consumer = TransferPeer { worker: WorkerId { node, index: 9 }, incarnation: self.kv.peer_id.incarnation };
+        LeaseRequest {
+            consumer,
+            lease_id: ConsumerLeaseId(77),
+            producer: self.kv.peer_id.clone(),
             request: self.request,
             attempt: AttemptId(attempt),
-            layout: self.face.layout,
+            layout_digest: self.kv.layout_digest,
             block_bytes: self.memory().block_bytes,
             choice: 0,
-            shape: self.face.shape,
-            numbers: self.face.numbers,
+            kv_layout: self.kv.kv_layout,
+            numerics_digest: self.kv.numerics_digest,
         }
     }
 
-    async fn ask(&self, asked: Asked, blocks: u32) -> Result<(KvOpened, Opened), (FaultKind, String)> {
-        let ask = KvAsk {
-            asked,
+    async fn open_lease(&self, lease_request: LeaseRequest, max_blocks: u32) -> Result<(KvTransferAccepted, OpenedStream), (RpcErrorKind, String)> {
+        let request = KvTransferRequest {
+            lease_request,
             spec: self.spec.clone(),
-            compute: false,
-            blocks,
+            run_prefill: false,
+            max_blocks,
             priority: 0,
-            live: None,
-            first: 0,
-            whole: false,
+            migrating_attempt: None,
+            first_block: 0,
+            migrate_after_prefill: false,
         };
-        let body = rmp_serde::to_vec(&ask).expect("encoded");
-        let (node, endpoint) = (self.rig.mesh.node(), endpoints::worker_kv(0));
+        let body = rmp_serde::to_vec(&request).expect("encoded");
+        let (node, endpoint) = (self.harness.mesh.node(), endpoints::worker_kv(0));
         let context = Context::new(self.request, Duration::from_secs(20));
-        let opening = self.rig.mesh.open(node, self.rig.mesh.incarnation(), &endpoint, context, body.into());
-        let opened = within("an answer", opening).await.map_err(|error| match error {
-            StreamError::Rejected(fault) => (fault.kind, fault.message),
+        let opening = self.harness.mesh.open(node, self.harness.mesh.incarnation(), &endpoint, context, body.into());
+        let opened = with_timeout("a response", opening).await.map_err(|error| match error {
+            StreamError::Rejected(error) => (error.kind, error.message),
             other => panic!("{other}"),
         })?;
         Ok((rmp_serde::from_slice(&opened.reply).expect("decoded"), opened))
     }
 }
 
-/// The next word that is not only a sign of life; `None` at the end of the stream.
-async fn told(opened: &mut Opened) -> Option<Told> {
+/// Returns the next message other than a heartbeat, or `None` at the end of the stream.
+async fn recv_message(opened: &mut OpenedStream) -> Option<ProducerMsg> {
     loop {
-        let bytes = within("a word", opened.rx.recv()).await?.ok()?;
+        let bytes = with_timeout("a message", opened.rx.recv()).await?.ok()?;
         match rmp_serde::from_slice(&bytes).expect("decoded") {
-            Told::Alive => {}
-            told => return Some(told),
+            ProducerMsg::Heartbeat => {}
+            message => return Some(message),
         }
     }
 }
 
-async fn granted(opened: &mut Opened) -> (GrantToken, Vec<Granted>) {
-    match told(opened).await {
-        Some(Told::Blocks(token, blocks)) => (token, blocks),
+async fn recv_grant(opened: &mut OpenedStream) -> (GrantToken, Vec<GrantedBlock>) {
+    match recv_message(opened).await {
+        Some(ProducerMsg::Blocks(token, blocks)) => (token, blocks),
         other => panic!("no blocks: {other:?}"),
     }
 }
 
-fn say(opened: &Opened, ticket: HolderTicket, attempt: u32, word: Word) {
-    let say = Say { ticket, attempt: AttemptId(attempt), word };
-    opened.tx.try_send(rmp_serde::to_vec(&say).expect("encoded").into()).expect("sent");
+fn send_op(opened: &OpenedStream, lease_id: ProducerLeaseId, attempt: u32, op: LeaseOp) {
+    let message = ConsumerMsg { lease_id, attempt: AttemptId(attempt), op };
+    opened.tx.try_send(rmp_serde::to_vec(&message).expect("encoded").into()).expect("sent");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_03_a_lease_that_ran_out_opens_nothing_and_an_old_attempt_closes_nothing() {
-    let rig = Rig::with_model("rows-lease", simulated(), 1).await;
-    let hand = Hand::new(&rig, "lease").await;
-    let begun = Instant::now();
-    let (ours, mut old) = hand.ask(hand.asked(1), 8).await.expect("accepted");
-    let (token, blocks) = granted(&mut old).await;
-    assert_eq!((blocks.len(), tickets(&rig)), (8, (1, 0)));
-    // It never says that it still wants them: the lease ends, and with it what was granted.
-    while told(&mut old).await.is_some() {}
-    assert!(begun.elapsed() >= Limits::default().lease, "given up after {:?}", begun.elapsed());
-    eventually("the ticket is closed", || tickets(&rig) == (0, 0)).await;
-    let (fabric, local) = (late(), Region::private(4_096).expect("memory"));
-    let page = Page { local: 0, remote: u64::from(blocks[0].slot.0) * hand.memory().block_bytes, len: 64 };
-    let session = fabric.choose(&ours.memory).expect("a session");
-    let batch = Batch::new(Direction::Pull, &local, ours.memory.region, vec![page], token);
-    let late = tokio::task::spawn_blocking(move || session.post(batch).wait()).await.expect("waited");
-    let refused = [Refusal::Expired, Refusal::UnknownGrant].map(|refusal| Err(TransferError::Refused(refusal)));
-    assert!(refused.contains(&late), "{late:?}");
+async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
+    let harness = TestNode::with_model("failure-lease", simulated_model(), 1).await;
+    let consumer = TestConsumer::new(&harness, "lease").await;
+    let start = Instant::now();
+    let (accepted, mut old) = consumer.open_lease(consumer.lease_request(1), 8).await.expect("accepted");
+    let (token, blocks) = recv_grant(&mut old).await;
+    assert_eq!((blocks.len(), lease_counts(&harness)), (8, (1, 0)));
+    // Without renewals the lease expires and its grants are revoked.
+    while recv_message(&mut old).await.is_some() {}
+    assert!(start.elapsed() >= LeaseLimits::default().ttl, "expired after {:?}", start.elapsed());
+    eventually("the lease closes", || lease_counts(&harness) == (0, 0)).await;
+    let (fabric, local) = (start_fabric(), Region::private(4_096).expect("memory"));
+    let page = Page { local: 0, remote: u64::from(blocks[0].slot.0) * consumer.memory().block_bytes, len: 64 };
+    let session = fabric.connect_fastest(&accepted.memory).expect("a session");
+    let batch = Batch::new(Direction::Pull, &local, accepted.memory.region, vec![page], token);
+    let late = tokio::task::spawn_blocking(move || session.submit(batch).wait()).await.expect("waited");
+    let rejections = [PeerRejection::Expired, PeerRejection::UnknownGrant].map(|rejection| Err(TransferError::Rejected(rejection)));
+    assert!(rejections.contains(&late), "{late:?}");
 
-    // A later attempt takes the place of an earlier one, whose words then close nothing.
-    let (first, mut one) = hand.ask(hand.asked(2), 8).await.expect("accepted");
-    granted(&mut one).await;
-    let (second, mut two) = hand.ask(hand.asked(3), 8).await.expect("accepted");
-    assert!(told(&mut one).await.is_none_or(|told| told == Told::Sealed), "the earlier one is over");
-    granted(&mut two).await;
-    say(&two, first.ticket, 2, Word::Complete);
-    say(&two, second.ticket, 2, Word::Complete);
-    let (kind, _) = hand.ask(hand.asked(2), 8).await.expect_err("an old attempt");
-    assert_eq!((kind, tickets(&rig)), (FaultKind::StaleIncarnation, (1, 0)));
-    say(&two, second.ticket, 3, Word::Complete);
-    eventually("closed by its own word", || tickets(&rig) == (0, 0)).await;
-    empty(&rig).await;
-    rig.end().await;
+    // Messages from a superseded attempt must not close the new lease.
+    let (first, mut first_stream) = consumer.open_lease(consumer.lease_request(2), 8).await.expect("accepted");
+    recv_grant(&mut first_stream).await;
+    let (second, mut second_stream) = consumer.open_lease(consumer.lease_request(3), 8).await.expect("accepted");
+    assert!(recv_message(&mut first_stream).await.is_none_or(|message| message == ProducerMsg::EndOfBlocks), "the earlier lease has ended");
+    recv_grant(&mut second_stream).await;
+    send_op(&second_stream, first.lease_id, 2, LeaseOp::Complete);
+    send_op(&second_stream, second.lease_id, 2, LeaseOp::Complete);
+    let (kind, _) = consumer.open_lease(consumer.lease_request(2), 8).await.expect_err("an old attempt");
+    assert_eq!((kind, lease_counts(&harness)), (RpcErrorKind::StaleIncarnation, (1, 0)));
+    send_op(&second_stream, second.lease_id, 3, LeaseOp::Complete);
+    eventually("the current attempt closes the lease", || lease_counts(&harness) == (0, 0)).await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
-/// A data plane of the one who comes late.
-fn late() -> Fabric {
+fn start_fabric() -> Fabric {
     Fabric::start(FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))).expect("started")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_06_takers_that_leave_and_holders_that_die_leave_no_pin_and_no_room() {
-    let rig = Rig::with_model("rows-leave", simulated(), 2).await;
-    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
+async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
+    let harness = TestNode::with_model("failure-leave", simulated_model(), 2).await;
+    assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
     let mut started: TokenId = 0;
-    for wave in 0..10_u64 {
+    for round in 0..10_u64 {
         let mut streams = Vec::new();
-        for at in 0..10 {
+        for index in 0..10 {
             started += 1;
-            let spec = long(started, 500 + started % 7 * 40, &format!("leave-{wave}-{at}"));
-            // While its worker restarts a request may be refused; then it holds nothing.
-            streams.extend(rig.generate(spec).await);
-            if at == 5 && matches!(wave, 3 | 7) {
-                assert!(rig.mesh.book().inject_panic("workers/0").await);
+            let spec = long_spec(started, 500 + started % 7 * 40, &format!("leave-{round}-{index}"));
+            // Requests rejected during the restart hold no blocks.
+            streams.extend(harness.generate(spec).await);
+            if index == 5 && matches!(round, 3 | 7) {
+                assert!(harness.mesh.actor_registry().inject_panic("workers/0").await);
             }
-            (0..wave).for_each(|_| std::thread::yield_now());
+            (0..round).for_each(|_| std::thread::yield_now());
             tokio::task::yield_now().await;
         }
         drop(streams);
-        if matches!(wave, 3 | 7) {
-            let restarts = 1 + u64::from(wave == 7);
-            eventually("it lives again", || rig.restarts("workers/0") == restarts).await;
+        if matches!(round, 3 | 7) {
+            let restarts = 1 + u64::from(round == 7);
+            eventually("the actor restarts", || harness.restarts("workers/0") == restarts).await;
         }
     }
-    eventually("both serve", || rig.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
-    empty(&rig).await;
-    let whole = answer(&rig, long(1, 800, "rows-after")).await.0;
-    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
-    assert_eq!(answer(&rig, long(1, 800, "rows-after-split")).await.0, whole);
-    empty(&rig).await;
-    rig.end().await;
+    eventually("both workers are serving", || harness.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
+    wait_until_released(&harness).await;
+    let expected = generate_with_record(&harness, long_spec(1, 800, "rows-after")).await.0;
+    assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
+    assert_eq!(generate_with_record(&harness, long_spec(1, 800, "rows-after-split")).await.0, expected);
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_09_memory_of_another_layout_is_refused_with_the_reason_and_the_worker_serves_on() {
-    let rig = Rig::with_model("rows-layout", simulated(), 1).await;
-    let hand = Hand::new(&rig, "layout").await;
-    let ours = hand.asked(1);
-    for (layout, block_bytes) in [(ours.layout ^ 1, ours.block_bytes), (ours.layout, ours.block_bytes * 2), (0, 0)] {
-        let (kind, reason) = hand.ask(Asked { layout, block_bytes, ..ours.clone() }, 8).await.expect_err("refused");
-        assert_eq!(kind, FaultKind::Invalid, "{reason}");
+async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
+    let harness = TestNode::with_model("failure-layout", simulated_model(), 1).await;
+    let consumer = TestConsumer::new(&harness, "layout").await;
+    let valid = consumer.lease_request(1);
+    for (layout_digest, block_bytes) in [(valid.layout_digest ^ 1, valid.block_bytes), (valid.layout_digest, valid.block_bytes * 2), (0, 0)] {
+        let (kind, reason) = consumer.open_lease(LeaseRequest { layout_digest, block_bytes, ..valid.clone() }, 8).await.expect_err("rejected");
+        assert_eq!(kind, RpcErrorKind::Invalid, "{reason}");
         assert!(reason.contains("KV layout") && reason.contains(&format!("{block_bytes} there")), "{reason}");
-        assert_eq!(tickets(&rig), (0, 0));
+        assert_eq!(lease_counts(&harness), (0, 0));
     }
-    // No blocks at all are given at once.
-    let (opened, mut stream) = hand.ask(ours.clone(), 0).await.expect("accepted");
-    assert_eq!(told(&mut stream).await, Some(Told::Sealed));
-    say(&stream, opened.ticket, 1, Word::Complete);
-    assert_eq!(told(&mut stream).await, None);
-    let (opened, mut stream) = hand.ask(Asked { attempt: AttemptId(2), ..ours }, 8).await.expect("accepted");
-    assert_eq!(granted(&mut stream).await.1.len(), 8);
-    say(&stream, opened.ticket, 2, Word::Abort);
-    while told(&mut stream).await.is_some() {}
-    empty(&rig).await;
-    rig.end().await;
+    // A request for zero blocks finishes immediately.
+    let (opened, mut stream) = consumer.open_lease(valid.clone(), 0).await.expect("accepted");
+    assert_eq!(recv_message(&mut stream).await, Some(ProducerMsg::EndOfBlocks));
+    send_op(&stream, opened.lease_id, 1, LeaseOp::Complete);
+    assert_eq!(recv_message(&mut stream).await, None);
+    let (opened, mut stream) = consumer.open_lease(LeaseRequest { attempt: AttemptId(2), ..valid }, 8).await.expect("accepted");
+    assert_eq!(recv_grant(&mut stream).await.1.len(), 8);
+    send_op(&stream, opened.lease_id, 2, LeaseOp::Abort);
+    while recv_message(&mut stream).await.is_some() {}
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
 /// Reserves four blocks and opens a consumer lease on them.
-async fn open_consumer(kv: &std::sync::Arc<KvFace>) -> impl Future<Output = impl Sized> {
-    let reserved = kv.port.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().room;
-    let room = reserved.slots().to_vec();
-    let wanted = Wanted { holder: kv.party.clone(), first: 0, room, block_bytes: kv.memory.block_bytes };
-    kv.want(wanted, reserved).map(Result::unwrap)
+async fn open_consumer(kv: &std::sync::Arc<KvConnector>) -> impl Future<Output = impl Sized> {
+    let reserved = kv.engine.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().reserved;
+    let slots = reserved.slots().to_vec();
+    let spec = ConsumerLeaseSpec { producer: kv.peer_id.clone(), first_block: 0, reserved: slots, block_bytes: kv.memory.block_bytes };
+    kv.open_consumer_lease(spec, reserved).map(Result::unwrap)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_open_closes_the_lease_without_waiting_for_expiry() {
-    let rig = Rig::with_model("lease-cancel", simulated(), 1).await;
-    let peer = Hand::new(&rig, "cancel").await;
+    let harness = TestNode::with_model("lease-cancel", simulated_model(), 1).await;
+    let peer = TestConsumer::new(&harness, "cancel").await;
     for attempt in 1..50 {
-        drop(peer.face.open(peer.asked(attempt)).now_or_never());
-        drop(open_consumer(&peer.face).await.now_or_never());
+        drop(peer.kv.open_producer_lease(peer.lease_request(attempt)).now_or_never());
+        drop(open_consumer(&peer.kv).await.now_or_never());
         // After one round trip the opens have been handled and the closes are queued.
-        tickets(&rig);
-        assert_eq!(tickets(&rig), (0, 0));
+        lease_counts(&harness);
+        assert_eq!(lease_counts(&harness), (0, 0));
     }
-    empty(&rig).await;
-    rig.end().await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_restart_releases_blocks_and_ignores_stale_guards() {
-    let rig = Rig::with_model("lease-restart", simulated(), 1).await;
-    let peer = Hand::new(&rig, "restart").await;
-    let kv = &peer.face;
-    let stale_producer = kv.open(peer.asked(1)).await.unwrap();
-    let pins = kv.port.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().room;
+    let harness = TestNode::with_model("lease-restart", simulated_model(), 1).await;
+    let peer = TestConsumer::new(&harness, "restart").await;
+    let kv = &peer.kv;
+    let stale_producer = kv.open_producer_lease(peer.lease_request(1)).await.unwrap();
+    let pins = kv.engine.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().reserved;
     stale_producer.call(|reply| ProducerOp::Grant { pins, reply }).await.unwrap();
     let stale_consumer = open_consumer(kv).await.await;
-    eventually("the blocks are pinned", || kv.port.load.borrow().load.blocks_pinned == 8).await;
+    eventually("the blocks are pinned", || kv.engine.load.borrow().load.blocks_pinned == 8).await;
 
-    assert!(rig.mesh.book().inject_panic("workers/transfer").await);
-    eventually("the agent restarts", || rig.restarts("workers/transfer") == 1 && kv.agent.handle().is_running()).await;
-    empty(&rig).await;
+    assert!(harness.mesh.actor_registry().inject_panic("workers/transfer").await);
+    eventually("the agent restarts", || harness.restarts("workers/transfer") == 1 && kv.agent.handle().is_running()).await;
+    wait_until_released(&harness).await;
 
-    let producer = kv.open(peer.asked(1)).await.unwrap();
+    let producer = kv.open_producer_lease(peer.lease_request(1)).await.unwrap();
     let consumer = open_consumer(kv).await.await;
-    assert_eq!(producer.ticket, stale_producer.ticket);
+    assert_eq!(producer.lease_id, stale_producer.lease_id);
     drop((stale_producer, stale_consumer));
-    assert_eq!(tickets(&rig), (1, 1));
+    assert_eq!(lease_counts(&harness), (1, 1));
     drop((producer, consumer));
-    empty(&rig).await;
-    rig.end().await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }

@@ -12,13 +12,13 @@ use starling_ids::WorkerId;
 use starling_kv::hash::block_hashes;
 use starling_protocol::sampling::StopParams;
 
-use crate::test_harness::Rig;
-use crate::test_harness::all;
+use crate::test_harness::TestNode;
+use crate::test_harness::collect_frames;
 use crate::test_harness::eventually;
 use crate::test_harness::spec;
-use crate::test_harness::within;
-use starling_protocol::decision::Receipt;
-use starling_protocol::disagg::Role;
+use crate::test_harness::with_timeout;
+use starling_protocol::decision::DecisionRecord;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
 use std::sync::Arc;
@@ -29,193 +29,193 @@ mod offloaded_blocks;
 mod layout_conversion;
 mod pull_policy;
 
-fn simulated() -> Arc<dyn LoadedModel> {
+fn simulated_model() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
         path: None,
         served_name: None,
         kv_bytes: 64 << 20,
-        sequences_max: 8,
-        waiting_max: 64,
-        batch_tokens_max: 256,
+        max_num_seqs: 8,
+        max_waiting: 64,
+        max_num_batched_tokens: 256,
         identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))
 }
 
-/// A long prompt; `salt` keeps the caches of two runs of it apart.
-fn long(kind: TokenId, tokens: u32, salt: &str) -> GenerateSpec {
-    let prompt = (0..tokens).map(|at| (kind * 37 + at * at) % 200).collect();
-    let stop = StopParams { tokens_max: 40, tokens_min: 0, token_ids: Vec::new(), ignore_eos: true };
+/// Builds a request with a long prompt. Different salts share no cached blocks.
+fn long_spec(variant: TokenId, tokens: u32, salt: &str) -> GenerateSpec {
+    let prompt = (0..tokens).map(|index| (variant * 37 + index * index) % 200).collect();
+    let stop = StopParams { max_tokens: 40, min_tokens: 0, token_ids: Vec::new(), ignore_eos: true };
     let model = ModelId::new("simulated").expect("name");
     GenerateSpec { model, stop, cache_salt: Some(salt.to_owned()), ..spec(prompt, 40) }
 }
 
-fn text(frames: &[GenerateFrame]) -> Vec<TokenId> {
+fn output_tokens(frames: &[GenerateFrame]) -> Vec<TokenId> {
     frames.iter().flat_map(|frame| frame.tokens.iter().map(|token| token.id)).collect()
 }
 
-/// One answer, by whom, and why there.
-async fn answer(rig: &Rig, spec: GenerateSpec) -> (Vec<TokenId>, WorkerId, Receipt) {
-    let call = rig.call(spec, std::time::Duration::from_secs(20));
+/// Runs a request and returns its output, worker and routing decision.
+async fn generate_with_record(harness: &TestNode, spec: GenerateSpec) -> (Vec<TokenId>, WorkerId, DecisionRecord) {
+    let call = harness.call(spec, std::time::Duration::from_secs(20));
     let request = call.request;
-    let stream = rig.node.client().generate(call).await.expect("accepted");
+    let stream = harness.node.client().generate(call).await.expect("accepted");
     let worker = stream.worker.clone();
-    let frames = all(stream).await.expect("an answer");
+    let frames = collect_frames(stream).await.expect("request succeeds");
     let finishes = frames.iter().filter(|frame| frame.finish.is_some()).count();
-    assert_eq!(finishes, 1, "one end");
-    let receipts = rig.node.explain(request).await;
-    (text(&frames), worker, receipts.last().cloned().expect("a receipt"))
+    assert_eq!(finishes, 1, "exactly one finish reason");
+    let records = harness.node.explain(request).await;
+    (output_tokens(&frames), worker, records.last().cloned().expect("a decision record"))
 }
 
-/// Gives the workers of a node their roles, and waits until its router knows them and hears how blocks come to them.
-async fn roles(rig: &Rig, others: &[&Rig], roles: &[Role]) {
-    let workers = others.iter().flat_map(|rig| rig.node.workers()).collect::<Vec<_>>();
-    for (worker, role) in rig.node.workers().iter().chain(workers).zip(roles) {
-        worker.set_duty(*role);
+/// Assigns roles and waits until the router disaggregates requests.
+async fn assign_roles(harness: &TestNode, others: &[&TestNode], new_roles: &[WorkerRole]) {
+    let workers = others.iter().flat_map(|harness| harness.node.workers()).collect::<Vec<_>>();
+    for (worker, role) in harness.node.workers().iter().chain(workers).zip(new_roles) {
+        worker.set_role(*role);
     }
-    // Decided by the router at its next look; a split request says that it has looked.
-    for at in 0..100 {
-        let (_, _, receipt) = answer(rig, long(90 + at, 400, "warm")).await;
-        if receipt.source.is_some() {
+    // The router picks up role changes asynchronously.
+    for index in 0..100 {
+        let (_, _, record) = generate_with_record(harness, long_spec(90 + index, 400, "warm")).await;
+        if record.source.is_some() {
             return;
         }
     }
-    panic!("no request was ever split");
+    panic!("no request was disaggregated");
 }
 
-fn tickets(rig: &Rig) -> (usize, usize) {
-    let Some(worker) = rig.node.workers().first() else { return (0, 0) };
+fn lease_counts(harness: &TestNode) -> (usize, usize) {
+    let Some(worker) = harness.node.workers().first() else { return (0, 0) };
     let (reply, counts) = std::sync::mpsc::sync_channel(1);
     worker.agent.handle().cast(AgentMsg::CountLeases(reply)).expect("the agent is running");
     counts.recv().expect("the agent replies")
 }
 
-/// Nothing is pinned, reserved or under a ticket.
-async fn empty(rig: &Rig) {
-    rig.at_rest().await;
-    eventually("no tickets", || tickets(rig) == (0, 0)).await;
+/// Waits until no lease is open and no block is pinned or reserved.
+async fn wait_until_released(harness: &TestNode) {
+    harness.wait_until_idle().await;
+    eventually("all leases close", || lease_counts(harness) == (0, 0)).await;
     let pinned = || {
-        let ports = rig.node.workers().iter().filter_map(|worker| worker.seat.now());
-        ports.map(|port| port.load.borrow().load.blocks_pinned).sum::<u32>()
+        let engines = harness.node.workers().iter().filter_map(|worker| worker.engine_handle.get());
+        engines.map(|engine| engine.load.borrow().load.blocks_pinned).sum::<u32>()
     };
     eventually("no pins", || pinned() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn split_answers_are_those_of_one_worker() {
-    let rig = Rig::with_model("split-equal", simulated(), 2).await;
-    let mut whole = Vec::new();
-    for kind in 0..6 {
-        whole.push(answer(&rig, long(kind, 700 + kind * 13, "whole")).await.0);
+async fn disaggregated_output_matches_aggregated() {
+    let harness = TestNode::with_model("disagg-equal", simulated_model(), 2).await;
+    let mut expected = Vec::new();
+    for variant in 0..6 {
+        expected.push(generate_with_record(&harness, long_spec(variant, 700 + variant * 13, "whole")).await.0);
     }
-    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
-    for (kind, whole) in (0..6).zip(&whole) {
-        let (split, worker, receipt) = answer(&rig, long(kind, 700 + kind * 13, "split")).await;
-        assert_eq!(split, *whole, "prompt {kind}");
-        assert_eq!((worker.index, receipt.source.map(|(_, source)| source.worker.index)), (1, Some(0)));
+    assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
+    for (variant, expected) in (0..6).zip(&expected) {
+        let (disaggregated, worker, record) = generate_with_record(&harness, long_spec(variant, 700 + variant * 13, "split")).await;
+        assert_eq!(disaggregated, *expected, "prompt {variant}");
+        assert_eq!((worker.index, record.source.map(|(_, source)| source.worker.index)), (1, Some(0)));
     }
-    let decode = rig.node.workers()[1].seat.now().expect("alive");
+    let decode = harness.node.workers()[1].engine_handle.get().expect("engine is running");
     let prefilled = decode.load.borrow().load;
-    empty(&rig).await;
+    wait_until_released(&harness).await;
     let after = decode.load.borrow().load;
-    assert!(after.tokens_cached > after.tokens_prefilled, "{prefilled:?}: most of its prompts came as blocks");
-    rig.end().await;
+    assert!(after.tokens_cached > after.tokens_prefilled, "{prefilled:?}: most prompt tokens should be transferred");
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_split_requests_at_once_and_clients_that_leave() {
-    let rig = Rig::with_model("split-many", simulated(), 2).await;
-    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
-    let whole: Vec<_> = futures::future::join_all((0..12).map(|kind| answer(&rig, long(kind, 600, "many")))).await;
-    let mut left = Vec::new();
-    for kind in 20..32 {
-        left.push(rig.generate(long(kind, 900, "left")).await.expect("accepted"));
-        if kind % 2 == 0 {
-            drop(left.pop());
+async fn concurrent_disaggregated_requests_survive_client_disconnects() {
+    let harness = TestNode::with_model("disagg-many", simulated_model(), 2).await;
+    assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
+    let expected: Vec<_> = futures::future::join_all((0..12).map(|variant| generate_with_record(&harness, long_spec(variant, 600, "many")))).await;
+    let mut abandoned = Vec::new();
+    for variant in 20..32 {
+        abandoned.push(harness.generate(long_spec(variant, 900, "left")).await.expect("accepted"));
+        if variant % 2 == 0 {
+            drop(abandoned.pop());
         }
         tokio::task::yield_now().await;
     }
-    drop(left);
-    empty(&rig).await;
-    for (kind, (text, _, _)) in (0..12).zip(whole) {
-        assert_eq!(answer(&rig, long(kind, 600, "again")).await.0, text);
+    drop(abandoned);
+    wait_until_released(&harness).await;
+    for (variant, (tokens, _, _)) in (0..12).zip(expected) {
+        assert_eq!(generate_with_record(&harness, long_spec(variant, 600, "again")).await.0, tokens);
     }
-    empty(&rig).await;
-    rig.end().await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_02_a_peer_whose_memory_is_new_is_reached_anew() {
-    let rig = Rig::with_model("split-restart", simulated(), 2).await;
-    let whole = answer(&rig, long(1, 800, "whole")).await.0;
-    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
+async fn transfers_recover_after_worker_and_agent_restarts() {
+    let harness = TestNode::with_model("disagg-restart", simulated_model(), 2).await;
+    let expected = generate_with_record(&harness, long_spec(1, 800, "whole")).await.0;
+    assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
     for path in ["workers/0", "workers/1", "workers/transfer"] {
         let salt = path.replace('/', "-");
-        // While it dies: whole, on whatever worker.
-        let (during, panicked) = futures::join!(answer(&rig, long(1, 800, &salt)), rig.mesh.book().inject_panic(path));
+        // A request that overlaps the crash must complete on either worker.
+        let (during, panicked) = futures::join!(generate_with_record(&harness, long_spec(1, 800, &salt)), harness.mesh.actor_registry().inject_panic(path));
         assert!(panicked);
-        assert_eq!(during.0, whole, "while {path} dies");
-        eventually("it lives again", || rig.restarts(path) == 1).await;
-        eventually("both serve", || rig.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
-        let (after, ..) = answer(&rig, long(1, 800, &format!("{salt}-after"))).await;
-        assert_eq!(after, whole, "after {path} died");
+        assert_eq!(during.0, expected, "while {path} dies");
+        eventually("the actor restarts", || harness.restarts(path) == 1).await;
+        eventually("both workers are serving", || harness.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
+        let (after, ..) = generate_with_record(&harness, long_spec(1, 800, &format!("{salt}-after"))).await;
+        assert_eq!(after, expected, "after {path} died");
     }
-    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
-    empty(&rig).await;
-    rig.end().await;
+    assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocks_cross_between_nodes() {
-    let router = Rig::with_model("split-one", simulated(), 1).await;
+async fn blocks_transfer_between_nodes() {
+    let router = TestNode::with_model("disagg-one", simulated_model(), 1).await;
     let seeds = vec![router.mesh.address().to_string()];
-    let other = Rig::join_model("split-two", simulated(), 1, seeds).await;
-    eventually("both heard", || router.node.heard() == 2).await;
-    let whole = answer(&router, long(5, 900, "whole")).await.0;
-    roles(&router, &[&other], &[Role::Prefill, Role::Decode]).await;
-    let (split, worker, receipt) = answer(&router, long(5, 900, "split")).await;
-    assert_eq!(split, whole);
+    let other = TestNode::join_with_model("disagg-two", simulated_model(), 1, seeds).await;
+    eventually("both workers report load", || router.node.num_synced_workers() == 2).await;
+    let expected = generate_with_record(&router, long_spec(5, 900, "whole")).await.0;
+    assign_roles(&router, &[&other], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
+    let (disaggregated, worker, record) = generate_with_record(&router, long_spec(5, 900, "split")).await;
+    assert_eq!(disaggregated, expected);
     assert_eq!(&worker.node, other.mesh.node());
-    assert_eq!(receipt.source.map(|(_, source)| source.worker.node), Some(router.mesh.node().clone()));
-    empty(&router).await;
-    empty(&other).await;
-    within("it leaves", other.end()).await;
-    router.end().await;
+    assert_eq!(record.source.map(|(_, source)| source.worker.node), Some(router.mesh.node().clone()));
+    wait_until_released(&router).await;
+    wait_until_released(&other).await;
+    with_timeout("node shutdown", other.shutdown()).await;
+    router.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prefix_is_pulled_from_a_peer_and_the_text_is_the_same() {
-    let router = Rig::with_model("pull-one", simulated(), 1).await;
+async fn pulled_prefix_produces_same_output() {
+    let router = TestNode::with_model("pull-one", simulated_model(), 1).await;
     let seeds = vec![router.mesh.address().to_string()];
-    let other = Rig::join_model("pull-two", simulated(), 1, seeds).await;
-    eventually("both heard", || router.node.heard() == 2).await;
-    let whole = answer(&router, long(7, 900, "whole")).await.0;
-    let (first, holder, _) = answer(&router, long(7, 900, "pull")).await;
-    let card = simulated().card().clone();
-    let prompt = long(7, 900, "pull").prompt;
-    let chain = block_hashes(card.hash_seed.scoped(None, Some("pull")), &prompt, card.block_tokens as usize);
-    eventually("indexed", || router.node.hit_blocks(&holder, &chain) == chain.len()).await;
-    // More at once than the one that has it all has places for.
-    let all = futures::future::join_all((0..24).map(|_| answer(&router, long(7, 900, "pull")))).await;
+    let other = TestNode::join_with_model("pull-two", simulated_model(), 1, seeds).await;
+    eventually("both workers report load", || router.node.num_synced_workers() == 2).await;
+    let expected = generate_with_record(&router, long_spec(7, 900, "whole")).await.0;
+    let (first, producer, _) = generate_with_record(&router, long_spec(7, 900, "pull")).await;
+    let card = simulated_model().card().clone();
+    let prompt = long_spec(7, 900, "pull").prompt;
+    let hashes = block_hashes(card.hash_seed.scoped(None, Some("pull")), &prompt, card.block_size as usize);
+    eventually("indexed", || router.node.hit_blocks(&producer, &hashes) == hashes.len()).await;
+    // Exceed the capacity of the worker that caches the prefix.
+    let all = futures::future::join_all((0..24).map(|_| generate_with_record(&router, long_spec(7, 900, "pull")))).await;
     let mut pulled = 0;
-    for (text, worker, receipt) in all {
-        assert_eq!((&text, &text), (&first, &whole));
-        if let Some((to, source)) = receipt.source {
-            assert_eq!((source.compute, &source.worker, &worker), (false, &holder, &to));
+    for (tokens, worker, record) in all {
+        assert_eq!((&tokens, &tokens), (&first, &expected));
+        if let Some((target, source)) = record.source {
+            assert_eq!((source.compute, &source.worker, &worker), (false, &producer, &target));
             pulled += 1;
         }
     }
-    assert!(pulled > 0, "the other one took its blocks");
-    let prefilled = |rig: &Rig| {
-        let ports = rig.node.workers().iter().filter_map(|worker| worker.seat.now());
-        ports.map(|port| port.load.borrow().load.tokens_prefilled).sum::<u64>()
+    assert!(pulled > 0, "the other worker pulled the prefix");
+    let prefilled = |harness: &TestNode| {
+        let engines = harness.node.workers().iter().filter_map(|worker| worker.engine_handle.get());
+        engines.map(|engine| engine.load.borrow().load.tokens_prefilled).sum::<u64>()
     };
-    let without = if *router.mesh.node() == holder.node { &other } else { &router };
-    empty(without).await;
-    let computed = prefilled(without);
-    assert!(computed < 1_800, "{computed} tokens: what was pulled was not computed");
-    empty(&router).await;
-    empty(&other).await;
-    within("it leaves", other.end()).await;
-    router.end().await;
+    let consumer = if *router.mesh.node() == producer.node { &other } else { &router };
+    wait_until_released(consumer).await;
+    let computed = prefilled(consumer);
+    assert!(computed < 1_800, "{computed} tokens prefilled; pulled blocks must not be recomputed");
+    wait_until_released(&router).await;
+    wait_until_released(&other).await;
+    with_timeout("node shutdown", other.shutdown()).await;
+    router.shutdown().await;
 }

@@ -1,6 +1,6 @@
-//! Blocks that a peer no longer has on its device, but in its host's memory or on its disk.
+//! Pulls of blocks that the producer has offloaded to host memory or disk.
 //!
-//! The simulated engine's answers depend on the bytes of its blocks, so a wrong block is a wrong text.
+//! The simulated engine's output depends on block contents, so a corrupt block changes the output.
 
 use std::io;
 use std::path::Path;
@@ -14,249 +14,249 @@ use starling_cluster::transport::stream::Context;
 use starling_ids::RequestId;
 use starling_kv::offload::BlockFile;
 use starling_kv::offload::DiskOptions;
-use starling_kv::offload::TierOptions;
-use starling_kv::offload::TierStats;
+use starling_kv::offload::OffloadOptions;
+use starling_kv::offload::OffloadStats;
 use starling_protocol::load::EngineLoad;
 
 use super::*;
 use crate::tree::NodeOptions;
-use crate::worker::config::WorkerRole;
-use crate::engine_handle::handle::Port;
+use crate::worker::config::WorkerConfig;
+use crate::engine_handle::handle::EngineHandle;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::WorkerRequest;
 
-/// Whole blocks of [`TOKENS`] tokens.
+/// Full blocks in a prompt of [`TOKENS`] tokens.
 const BLOCKS: u32 = 31;
 const TOKENS: u32 = 500;
-/// What a block takes on disk, and more than enough for those of this test.
+/// Capacity for 512 blocks of 4 KiB, more than any test needs.
 const DISK_BYTES: u64 = 4_096 * 512;
 
-/// Engines with room for two prompts.
-fn small() -> Arc<dyn LoadedModel> {
+/// A model whose KV pool fits two prompts.
+fn small_model() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
         path: None,
         served_name: None,
         kv_bytes: 0,
-        sequences_max: 4,
-        waiting_max: 64,
-        batch_tokens_max: 256,
+        max_num_seqs: 4,
+        max_waiting: 64,
+        max_num_batched_tokens: 256,
         identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))
 }
 
-/// A node with a router and a worker that takes, and one with a worker that has tiers and gives.
-struct Two {
-    taker: Rig,
-    giver: Rig,
+/// A consumer node that runs the router, and a producer node with offload tiers.
+struct NodePair {
+    consumer: TestNode,
+    producer: TestNode,
 }
 
-impl Two {
-    async fn new(name: &str, tiers: TierOptions) -> Self {
-        let taker = Rig::with_model(&format!("{name}-taker"), small(), 1).await;
-        let seeds = vec![taker.mesh.address().to_string()];
-        let role = WorkerRole { model: small(), engine: "simulated".to_owned(), count: 1, duty: Role::Both };
-        let options = NodeOptions { worker: Some(role), tiers, ..NodeOptions::default() };
-        let giver = Rig::begin(&format!("{name}-giver"), options, seeds).await;
-        within("ready", giver.node.ready()).await;
-        eventually("both heard", || taker.node.heard() == 2).await;
-        Self { taker, giver }
+impl NodePair {
+    async fn new(name: &str, tiers: OffloadOptions) -> Self {
+        let consumer = TestNode::with_model(&format!("{name}-consumer"), small_model(), 1).await;
+        let seeds = vec![consumer.mesh.address().to_string()];
+        let config = WorkerConfig { model: small_model(), engine: "simulated".to_owned(), count: 1, role: WorkerRole::Both };
+        let options = NodeOptions { worker: Some(config), tiers, ..NodeOptions::default() };
+        let producer = TestNode::with_options(&format!("{name}-producer"), options, seeds).await;
+        with_timeout("ready", producer.node.ready()).await;
+        eventually("both workers report load", || consumer.node.num_synced_workers() == 2).await;
+        Self { consumer, producer }
     }
 
-    fn port(rig: &Rig) -> Arc<Port> {
-        rig.node.workers()[0].seat.now().expect("alive")
+    fn engine(harness: &TestNode) -> Arc<EngineHandle> {
+        harness.node.workers()[0].engine_handle.get().expect("engine is running")
     }
 
-    fn load(rig: &Rig) -> EngineLoad {
-        Self::port(rig).load.borrow().load
+    fn load(harness: &TestNode) -> EngineLoad {
+        Self::engine(harness).load.borrow().load
     }
 
-    /// The giver's tiers.
-    fn stats(&self) -> TierStats {
-        Self::port(&self.giver).tiers.borrow().expect("it has tiers")
+    /// Returns the producer's tier statistics.
+    fn stats(&self) -> OffloadStats {
+        Self::engine(&self.producer).tier_stats.borrow().expect("offloading is enabled")
     }
 
-    /// A prompt that was computed at the giver and has left its device since, and its text.
-    async fn left(&self, kind: TokenId, salt: &str) -> (GenerateSpec, Vec<TokenId>) {
-        let spec = long(kind, TOKENS, salt);
-        let (whole, computed) = ask(&self.giver, &spec, None).await;
-        assert_eq!(computed, u64::from(TOKENS), "new to it");
-        let card = small().card().clone();
-        let chain = block_hashes(card.hash_seed.scoped(None, Some(salt)), &spec.prompt, card.block_tokens as usize);
-        let holder = self.giver.node.workers()[0].id.clone();
-        eventually("indexed", || self.taker.node.hit_blocks(&holder, &chain) == chain.len()).await;
-        // Two more prompts leave no room for it on the device.
+    /// Runs a prompt on the producer and forces its blocks to be offloaded. Returns the request and
+    /// its output.
+    async fn offload_prompt(&self, variant: TokenId, salt: &str) -> (GenerateSpec, Vec<TokenId>) {
+        let spec = long_spec(variant, TOKENS, salt);
+        let (expected, computed) = generate_on_worker(&self.producer, &spec, None).await;
+        assert_eq!(computed, u64::from(TOKENS), "the prompt was not cached");
+        let card = small_model().card().clone();
+        let hashes = block_hashes(card.hash_seed.scoped(None, Some(salt)), &spec.prompt, card.block_size as usize);
+        let producer = self.producer.node.workers()[0].id.clone();
+        eventually("indexed", || self.consumer.node.hit_blocks(&producer, &hashes) == hashes.len()).await;
+        // Two more prompts evict the first from the device.
         for other in [1, 2] {
-            ask(&self.giver, &long(kind + other, TOKENS, salt), None).await;
+            generate_on_worker(&self.producer, &long_spec(variant + other, TOKENS, salt), None).await;
         }
-        eventually("it left the device", || self.taker.node.hit_blocks(&holder, &chain) == 0).await;
-        eventually("it is below", || {
+        eventually("the prompt is evicted", || self.consumer.node.hit_blocks(&producer, &hashes) == 0).await;
+        eventually("the prompt is offloaded", || {
             let stats = self.stats();
-            stats.leaving == 0 && stats.host.blocks + stats.disk.blocks >= u64::from(BLOCKS)
+            stats.pending_writes == 0 && stats.host.blocks + stats.disk.blocks >= u64::from(BLOCKS)
         })
         .await;
-        (spec, whole)
+        (spec, expected)
     }
 
-    /// The same prompt at the taker, with the giver's blocks; its text, and the prompt tokens that it computed.
-    async fn pulled(&self, spec: &GenerateSpec) -> (Vec<TokenId>, u64) {
-        let worker = self.giver.node.workers()[0].id.clone();
-        let incarnation = self.giver.mesh.incarnation();
+    /// Runs `spec` on the consumer with the producer as its KV source.
+    async fn pull(&self, spec: &GenerateSpec) -> (Vec<TokenId>, u64) {
+        let worker = self.producer.node.workers()[0].id.clone();
+        let incarnation = self.producer.mesh.incarnation();
         let source =
             KvSource { worker, incarnation, compute: false, blocks: BLOCKS, host: BLOCKS, disk: 0, reading_ms: 0 };
-        ask(&self.taker, spec, Some(source)).await
+        generate_on_worker(&self.consumer, spec, Some(source)).await
     }
 
     async fn end(self) {
-        empty(&self.taker).await;
-        empty(&self.giver).await;
-        eventually("nothing is read", || self.stats().reading == 0).await;
-        within("it leaves", self.giver.end()).await;
-        self.taker.end().await;
+        wait_until_released(&self.consumer).await;
+        wait_until_released(&self.producer).await;
+        eventually("tier reads finish", || self.stats().pending_reads == 0).await;
+        with_timeout("node shutdown", self.producer.shutdown()).await;
+        self.consumer.shutdown().await;
     }
 }
 
-/// One request at the door of a node's worker; its text, and the prompt tokens that the worker computed.
-async fn ask(rig: &Rig, spec: &GenerateSpec, source: Option<KvSource>) -> (Vec<TokenId>, u64) {
-    let (worker, incarnation) = (rig.node.workers()[0].id.clone(), rig.mesh.incarnation());
-    let request = WorkerRequest { spec: spec.clone(), worker, incarnation, source, moves: None, may_move: false };
+/// Sends a request directly to a node's worker. Returns the output and the number of prefilled
+/// tokens.
+async fn generate_on_worker(harness: &TestNode, spec: &GenerateSpec, source: Option<KvSource>) -> (Vec<TokenId>, u64) {
+    let (worker, incarnation) = (harness.node.workers()[0].id.clone(), harness.mesh.incarnation());
+    let request = WorkerRequest { spec: spec.clone(), worker, incarnation, source, migrate_from: None, supports_migration: false };
     let body = rmp_serde::to_vec(&request).expect("encodes");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
-    let before = Two::load(rig).tokens_prefilled;
-    let door = endpoints::worker_generate(0);
-    let opening = rig.mesh.open(rig.mesh.node(), incarnation, &door, context, body.into());
-    let mut opened = within("accepted", opening).await.expect("accepted");
+    let before = NodePair::load(harness).tokens_prefilled;
+    let endpoint = endpoints::worker_generate(0);
+    let opening = harness.mesh.open(harness.mesh.node(), incarnation, &endpoint, context, body.into());
+    let mut opened = with_timeout("accepted", opening).await.expect("accepted");
     let mut frames: Vec<GenerateFrame> = Vec::new();
-    while let Some(bytes) = within("a frame", opened.rx.recv()).await {
-        frames.push(rmp_serde::from_slice(&bytes.expect("well")).expect("a frame"));
+    while let Some(bytes) = with_timeout("a frame", opened.rx.recv()).await {
+        frames.push(rmp_serde::from_slice(&bytes.expect("no error")).expect("a frame"));
     }
-    eventually("it ended", || Two::load(rig).running == 0).await;
-    (text(&frames), Two::load(rig).tokens_prefilled - before)
+    eventually("the request finishes", || NodePair::load(harness).running == 0).await;
+    (output_tokens(&frames), NodePair::load(harness).tokens_prefilled - before)
 }
 
-fn host() -> TierOptions {
-    TierOptions { host_bytes: 1 << 20, disk: None }
+fn host_tier() -> OffloadOptions {
+    OffloadOptions { host_bytes: 1 << 20, disk: None }
 }
 
-fn disk(folder: &Path, file: Option<Arc<dyn BlockFile>>) -> TierOptions {
-    let disk = DiskOptions { folder: folder.to_owned(), bytes: DISK_BYTES, file };
-    TierOptions { host_bytes: 0, disk: Some(disk) }
+fn disk_tier(folder: &Path, file: Option<Arc<dyn BlockFile>>) -> OffloadOptions {
+    let disk = DiskOptions { dir: folder.to_owned(), bytes: DISK_BYTES, file };
+    OffloadOptions { host_bytes: 0, disk: Some(disk) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocks_in_a_peers_host_memory_are_read_there_and_pulled() {
-    let two = Two::new("raised-host", host()).await;
-    for (at, salt) in ["one", "two", "three"].into_iter().enumerate() {
-        let (spec, whole) = two.left(10 * at as u32, salt).await;
-        let before = two.stats().host.fetched;
-        let (text, computed) = two.pulled(&spec).await;
-        assert_eq!(text, whole);
-        assert_eq!(computed, u64::from(TOKENS - BLOCKS * 16), "only what is in no whole block");
-        eventually("counted", || two.stats().host.fetched == before + u64::from(BLOCKS)).await;
+async fn pulls_blocks_from_peer_host_memory() {
+    let nodes = NodePair::new("onboard-host", host_tier()).await;
+    for (index, salt) in ["one", "two", "three"].into_iter().enumerate() {
+        let (spec, expected) = nodes.offload_prompt(10 * index as u32, salt).await;
+        let before = nodes.stats().host.fetched;
+        let (tokens, computed) = nodes.pull(&spec).await;
+        assert_eq!(tokens, expected);
+        assert_eq!(computed, u64::from(TOKENS - BLOCKS * 16), "only the partial last block is prefilled");
+        eventually("tier statistics update", || nodes.stats().host.fetched == before + u64::from(BLOCKS)).await;
     }
-    two.end().await;
+    nodes.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocks_on_a_peers_disk_are_read_there_and_pulled() {
+async fn pulls_blocks_from_peer_disk() {
     let folder = tempfile::tempdir().expect("folder");
-    let two = Two::new("raised-disk", disk(folder.path(), None)).await;
-    let (spec, whole) = two.left(40, "disk").await;
-    let (text, computed) = two.pulled(&spec).await;
-    assert_eq!((text, computed), (whole, u64::from(TOKENS - BLOCKS * 16)));
-    eventually("counted", || two.stats().disk.fetched == u64::from(BLOCKS)).await;
-    two.end().await;
+    let nodes = NodePair::new("onboard-disk", disk_tier(folder.path(), None)).await;
+    let (spec, expected) = nodes.offload_prompt(40, "disk").await;
+    let (tokens, computed) = nodes.pull(&spec).await;
+    assert_eq!((tokens, computed), (expected, u64::from(TOKENS - BLOCKS * 16)));
+    eventually("tier statistics update", || nodes.stats().disk.fetched == u64::from(BLOCKS)).await;
+    nodes.end().await;
 }
 
-/// A file that gives so many blocks and no more, or keeps whoever reads then.
+/// A block file that fails or hangs after `reads_left` successful reads.
 #[derive(Debug)]
-struct Failing {
+struct FailingFile {
     bytes: Mutex<Vec<u8>>,
-    /// Reads that go well.
-    left: AtomicI64,
-    holds: Mutex<bool>,
+    reads_left: AtomicI64,
+    hang: Mutex<bool>,
     released: Condvar,
 }
 
-impl Failing {
-    fn new(holds: bool) -> Arc<Self> {
-        let (bytes, left) = (Mutex::default(), AtomicI64::new(i64::MAX));
-        Arc::new(Self { bytes, left, holds: Mutex::new(holds), released: Condvar::new() })
+impl FailingFile {
+    fn new(hang: bool) -> Arc<Self> {
+        let (bytes, reads_left) = (Mutex::default(), AtomicI64::new(i64::MAX));
+        Arc::new(Self { bytes, reads_left, hang: Mutex::new(hang), released: Condvar::new() })
     }
 }
 
-impl BlockFile for Failing {
-    fn load_at(&self, buffer: &mut [u8], at: u64) -> io::Result<()> {
-        if self.left.fetch_sub(1, Ordering::Relaxed) <= 0 {
-            let holds = self.holds.lock().expect("lock");
-            drop(self.released.wait_while(holds, |holds| *holds).expect("lock"));
+impl BlockFile for FailingFile {
+    fn load_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        if self.reads_left.fetch_sub(1, Ordering::Relaxed) <= 0 {
+            let hang = self.hang.lock().expect("lock");
+            drop(self.released.wait_while(hang, |hang| *hang).expect("lock"));
             return Err(io::Error::other("unreadable"));
         }
-        buffer.copy_from_slice(&self.bytes.lock().expect("lock")[at as usize..at as usize + buffer.len()]);
+        buffer.copy_from_slice(&self.bytes.lock().expect("lock")[offset as usize..offset as usize + buffer.len()]);
         Ok(())
     }
 
-    fn store_at(&self, new: &[u8], at: u64) -> io::Result<()> {
+    fn store_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let mut bytes = self.bytes.lock().expect("lock");
-        let end = at as usize + new.len();
+        let end = offset as usize + data.len();
         let len = bytes.len().max(end);
         bytes.resize(len, 0);
-        bytes[at as usize..end].copy_from_slice(new);
+        bytes[offset as usize..end].copy_from_slice(data);
         Ok(())
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_10_a_peers_block_that_cannot_be_read_is_computed_with_those_behind_it() {
+async fn recomputes_from_first_unreadable_or_corrupt_block() {
     let folder = tempfile::tempdir().expect("folder");
-    let file = Failing::new(false);
-    let two = Two::new("raised-unreadable", disk(folder.path(), Some(file.clone()))).await;
-    let (spec, whole) = two.left(50, "unreadable").await;
-    file.left.store(20, Ordering::Relaxed);
-    let (text, computed) = two.pulled(&spec).await;
-    assert_eq!(text, whole);
-    let least = u64::from(TOKENS - 20 * 16);
-    assert!((least..u64::from(TOKENS)).contains(&computed), "{computed}: some came, at most 20 blocks");
-    eventually("counted", || two.stats().disk.unreadable > 0).await;
-    // Bytes that are not those that were written.
-    file.left.store(i64::MAX, Ordering::Relaxed);
-    let (spec, whole) = two.left(60, "changed").await;
+    let file = FailingFile::new(false);
+    let nodes = NodePair::new("onboard-unreadable", disk_tier(folder.path(), Some(file.clone()))).await;
+    let (spec, expected) = nodes.offload_prompt(50, "unreadable").await;
+    file.reads_left.store(20, Ordering::Relaxed);
+    let (tokens, computed) = nodes.pull(&spec).await;
+    assert_eq!(tokens, expected);
+    let min_computed = u64::from(TOKENS - 20 * 16);
+    assert!((min_computed..u64::from(TOKENS)).contains(&computed), "{computed} tokens prefilled; expected 1 to 20 transferred blocks");
+    eventually("tier statistics update", || nodes.stats().disk.read_errors > 0).await;
+    // Corrupt the stored blocks.
+    file.reads_left.store(i64::MAX, Ordering::Relaxed);
+    let (spec, expected) = nodes.offload_prompt(60, "changed").await;
     file.bytes.lock().expect("lock").iter_mut().for_each(|byte| *byte ^= 1);
-    assert_eq!(two.pulled(&spec).await, (whole, u64::from(TOKENS)));
-    eventually("counted", || two.stats().disk.corrupt > 0).await;
-    two.end().await;
+    assert_eq!(nodes.pull(&spec).await, (expected, u64::from(TOKENS)));
+    eventually("tier statistics update", || nodes.stats().disk.corrupt > 0).await;
+    nodes.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_13_a_peers_disk_that_hangs_costs_the_taker_its_patience_and_no_answer() {
+async fn hung_peer_disk_times_out_and_request_succeeds() {
     let folder = tempfile::tempdir().expect("folder");
-    let file = Failing::new(true);
-    let two = Two::new("raised-hangs", disk(folder.path(), Some(file.clone()))).await;
-    let (spec, whole) = two.left(70, "hangs").await;
-    file.left.store(9, Ordering::Relaxed);
-    let (text, computed) = two.pulled(&spec).await;
-    assert_eq!(text, whole);
+    let file = FailingFile::new(true);
+    let nodes = NodePair::new("onboard-hangs", disk_tier(folder.path(), Some(file.clone()))).await;
+    let (spec, expected) = nodes.offload_prompt(70, "hangs").await;
+    file.reads_left.store(9, Ordering::Relaxed);
+    let (tokens, computed) = nodes.pull(&spec).await;
+    assert_eq!(tokens, expected);
     assert!(computed >= u64::from(TOKENS - 9 * 16), "{computed}");
-    eventually("no tickets", || (tickets(&two.taker), tickets(&two.giver)) == ((0, 0), (0, 0))).await;
-    // What hangs holds nobody else up.
-    let (other, computed) = ask(&two.giver, &long(75, TOKENS, "hangs"), None).await;
+    eventually("all leases close", || (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))).await;
+    // The hung read does not block other requests.
+    let (other, computed) = generate_on_worker(&nodes.producer, &long_spec(75, TOKENS, "hangs"), None).await;
     assert_eq!((other.len(), computed), (40, u64::from(TOKENS)));
-    *file.holds.lock().expect("lock") = false;
+    *file.hang.lock().expect("lock") = false;
     file.released.notify_all();
-    two.end().await;
+    nodes.end().await;
 }
 
-/// Takers that leave while blocks are read for them leave nothing behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_06_takers_that_leave_while_a_peer_reads_for_them_leave_no_room_taken() {
+async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
     let folder = tempfile::tempdir().expect("folder");
-    let two = Two::new("raised-left", disk(folder.path(), None)).await;
-    let (spec, whole) = two.left(80, "left").await;
-    let worker = two.giver.node.workers()[0].id.clone();
+    let nodes = NodePair::new("onboard-left", disk_tier(folder.path(), None)).await;
+    let (spec, expected) = nodes.offload_prompt(80, "left").await;
+    let worker = nodes.producer.node.workers()[0].id.clone();
     let source = KvSource {
         worker,
-        incarnation: two.giver.mesh.incarnation(),
+        incarnation: nodes.producer.mesh.incarnation(),
         compute: false,
         blocks: BLOCKS,
         host: 0,
@@ -264,16 +264,16 @@ async fn xfr_06_takers_that_leave_while_a_peer_reads_for_them_leave_no_room_take
         reading_ms: 0,
     };
     for _ in 0..12 {
-        let asking = ask(&two.taker, &spec, Some(source.clone()));
-        // The client goes away somewhere on the way.
+        let request = generate_on_worker(&nodes.consumer, &spec, Some(source.clone()));
+        // Disconnect at a random point.
         tokio::select! {
             biased;
             () = async { for _ in 0..rand::random_range(1..60) { tokio::task::yield_now().await } } => {}
-            _ = asking => {}
+            _ = request => {}
         }
     }
-    eventually("no tickets", || (tickets(&two.taker), tickets(&two.giver)) == ((0, 0), (0, 0))).await;
-    empty(&two.giver).await;
-    assert_eq!(two.pulled(&spec).await.0, whole);
-    two.end().await;
+    eventually("all leases close", || (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))).await;
+    wait_until_released(&nodes.producer).await;
+    assert_eq!(nodes.pull(&spec).await.0, expected);
+    nodes.end().await;
 }

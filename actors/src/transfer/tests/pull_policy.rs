@@ -1,4 +1,4 @@
-//! A worker that is told to take blocks from a peer takes them only when they come sooner than it computes them.
+//! Tests of the choice between pulling and recomputing a prefix, and of the pull deadline.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -8,46 +8,47 @@ use std::time::Instant;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
-use starling_engine::simulated::faults::Fault;
+use starling_engine::simulated::faults::InjectedFault;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
-use starling_kv_transport::Descriptor;
+use starling_kv_transport::RegionDescriptor;
 use starling_kv_transport::Fabric;
 use starling_kv_transport::FabricConfig;
 use starling_kv_transport::GrantToken;
 use starling_kv_transport::HostId;
-use starling_kv_transport::Offer;
+use starling_kv_transport::TransportOffer;
 use starling_kv_transport::Region;
 use starling_kv_transport::TransportKind;
 
-use super::empty;
-use super::long;
-use super::simulated;
-use super::tickets;
-use crate::test_harness::Rig;
+use super::wait_until_released;
+use super::long_spec;
+use super::simulated_model;
+use super::lease_counts;
+use crate::test_harness::TestNode;
 use crate::test_harness::eventually;
-use crate::test_harness::within;
-use crate::transfer::Pull;
-use crate::transfer::lease::End;
-use crate::transfer::lease::HolderTicket;
-use crate::transfer::lease::Limits;
-use crate::transfer::pull;
-use crate::transfer::wire::KvOpened;
-use crate::engine_handle::blocks::Blocks;
+use crate::test_harness::with_timeout;
+use crate::transfer::PullRequest;
+use crate::transfer::lease::LeaseOutcome;
+use crate::transfer::lease::ProducerLeaseId;
+use crate::transfer::lease::LeaseLimits;
+use crate::transfer::pull_blocks;
+use crate::transfer::wire::KvTransferAccepted;
+use crate::engine_handle::blocks::BlockGuard;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::generate::WorkerRequest;
 
-/// Blocks of 700 tokens that are whole.
+/// Full blocks in a 700-token prompt.
 const BLOCKS: u32 = 43;
 
-/// One request at a worker's door, with blocks to be taken from the first one; prompt tokens that it computed.
-async fn computed(rig: &Rig, at: u16, spec: GenerateSpec, pulls: bool) -> u64 {
-    let workers = rig.node.workers();
-    let incarnation = rig.mesh.incarnation();
+/// Runs a request on worker `index`, optionally pulling from worker 0. Returns the number of
+/// prefilled tokens.
+async fn count_prefilled(harness: &TestNode, index: u16, spec: GenerateSpec, use_source: bool) -> u64 {
+    let workers = harness.node.workers();
+    let incarnation = harness.mesh.incarnation();
     let source = KvSource {
         worker: workers[0].id.clone(),
         incarnation,
@@ -57,116 +58,116 @@ async fn computed(rig: &Rig, at: u16, spec: GenerateSpec, pulls: bool) -> u64 {
         disk: 0,
         reading_ms: 0,
     };
-    let worker = workers[usize::from(at)].id.clone();
+    let worker = workers[usize::from(index)].id.clone();
     let request =
-        WorkerRequest { spec, worker, incarnation, source: pulls.then_some(source), moves: None, may_move: false };
+        WorkerRequest { spec, worker, incarnation, source: use_source.then_some(source), migrate_from: None, supports_migration: false };
     let body = rmp_serde::to_vec(&request).expect("encodes");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
-    let port = workers[usize::from(at)].seat.now().expect("alive");
-    let prefilled = || port.load.borrow().load.tokens_prefilled;
+    let engine = workers[usize::from(index)].engine_handle.get().expect("engine is running");
+    let prefilled = || engine.load.borrow().load.tokens_prefilled;
     let before = prefilled();
-    let door = endpoints::worker_generate(at);
-    let opening = rig.mesh.open(rig.mesh.node(), incarnation, &door, context, body.into());
-    let mut opened = within("accepted", opening).await.expect("accepted");
-    while within("a frame", opened.rx.recv()).await.is_some_and(|frame| frame.is_ok()) {}
-    eventually("it ended", || port.load.borrow().load.running == 0).await;
+    let endpoint = endpoints::worker_generate(index);
+    let opening = harness.mesh.open(harness.mesh.node(), incarnation, &endpoint, context, body.into());
+    let mut opened = with_timeout("accepted", opening).await.expect("accepted");
+    while with_timeout("a frame", opened.rx.recv()).await.is_some_and(|frame| frame.is_ok()) {}
+    eventually("the request finishes", || engine.load.borrow().load.running == 0).await;
     prefilled() - before
 }
 
-/// The second worker knows how fast it is.
-async fn learned(rig: &Rig) {
-    let port = rig.node.workers()[1].seat.now().expect("alive");
-    for kind in 0..20 {
-        if port.load.borrow().rates.is_some() {
+/// Runs requests until worker 1 has measured its step rates.
+async fn calibrate(harness: &TestNode) {
+    let engine = harness.node.workers()[1].engine_handle.get().expect("engine is running");
+    for variant in 0..20 {
+        if engine.load.borrow().rates.is_some() {
             return;
         }
-        computed(rig, 1, long(kind, 700, "learn"), false).await;
+        count_prefilled(harness, 1, long_spec(variant, 700, "learn"), false).await;
     }
-    panic!("no rates after 20 answers");
+    panic!("no step rates after 20 requests");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocks_of_a_peer_are_taken_when_they_come_sooner_and_computed_when_they_do_not() {
-    let rig = Rig::with_model("worth-link", simulated(), 2).await;
-    learned(&rig).await;
-    let held = async |salt: &str| {
-        computed(&rig, 0, long(5, 700, salt), false).await;
-        long(5, 700, salt)
+async fn pulls_only_when_faster_than_recomputing() {
+    let harness = TestNode::with_model("policy-link", simulated_model(), 2).await;
+    calibrate(&harness).await;
+    let cache_on_peer = async |salt: &str| {
+        count_prefilled(&harness, 0, long_spec(5, 700, salt), false).await;
+        long_spec(5, 700, salt)
     };
-    let few = computed(&rig, 1, held("fast").await, true).await;
-    assert!(few <= 700 - u64::from(BLOCKS) * 16 + 16, "{few} tokens computed: the blocks came");
-    // Now a link of one byte a second, as far as is known here; the router that chose knew better.
-    let kv = rig.node.workers()[1].kv.now().expect("its memory");
-    let spec = held("slow").await;
-    kv.agent.learn(1.0);
-    assert_eq!(computed(&rig, 1, spec, true).await, 700, "computing was sooner");
-    assert_eq!(tickets(&rig), (0, 0));
-    empty(&rig).await;
-    rig.end().await;
+    let prefilled = count_prefilled(&harness, 1, cache_on_peer("fast").await, true).await;
+    assert!(prefilled <= 700 - u64::from(BLOCKS) * 16 + 16, "{prefilled} tokens prefilled; the blocks should be pulled");
+    // The worker's own estimate of 1 byte/s overrides the router's decision.
+    let kv = harness.node.workers()[1].kv.get().expect("KV connector");
+    let spec = cache_on_peer("slow").await;
+    kv.agent.record_bandwidth(1.0);
+    assert_eq!(count_prefilled(&harness, 1, spec, true).await, 700, "recomputing is faster");
+    assert_eq!(lease_counts(&harness), (0, 0));
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_a_peer_that_gives_nothing_is_waited_for_no_longer_than_computing_takes() {
-    let rig = Rig::with_model("worth-late", simulated(), 2).await;
-    learned(&rig).await;
-    rig.node.workers()[0].set_fault(Fault::Hang).expect("simulated");
-    let begun = Instant::now();
-    let all = computed(&rig, 1, long(6, 700, "late"), true).await;
-    assert_eq!(all, 700);
-    assert!(begun.elapsed() < Limits::default().lease + Duration::from_secs(10), "{:?}", begun.elapsed());
-    rig.node.workers()[0].set_fault(Fault::None).expect("simulated");
-    eventually("no ticket is left", || tickets(&rig) == (0, 0)).await;
-    empty(&rig).await;
-    rig.end().await;
+async fn pull_from_hung_peer_times_out() {
+    let harness = TestNode::with_model("policy-late", simulated_model(), 2).await;
+    calibrate(&harness).await;
+    harness.node.workers()[0].set_fault(InjectedFault::Hang).expect("simulated");
+    let start = Instant::now();
+    let prefilled = count_prefilled(&harness, 1, long_spec(6, 700, "late"), true).await;
+    assert_eq!(prefilled, 700);
+    assert!(start.elapsed() < LeaseLimits::default().ttl + Duration::from_secs(10), "{:?}", start.elapsed());
+    harness.node.workers()[0].set_fault(InjectedFault::None).expect("simulated");
+    eventually("all leases close", || lease_counts(&harness) == (0, 0)).await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }
 
-/// A holder that takes every ticket and says that its memory is there.
-struct Opens(Descriptor);
+/// Accepts every lease and advertises the given KV pool.
+struct StubProducer(RegionDescriptor);
 
-impl StreamHandler for Opens {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
-        let opened = KvOpened { ticket: HolderTicket(1), memory: self.0.clone(), shape: None };
+impl StreamHandler for StubProducer {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        let opened = KvTransferAccepted { lease_id: ProducerLeaseId(1), memory: self.0.clone(), kv_layout: None };
         async move {
             let reply = rmp_serde::to_vec(&opened).expect("encodes");
             let Some((_tx, mut rx)) = incoming.acceptor.accept(reply.into()) else { return };
-            while rx.recv().await.is_some_and(|word| word.is_ok()) {}
+            while rx.recv().await.is_some_and(|message| message.is_ok()) {}
         }
         .boxed()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn xfr_a_way_to_a_peers_memory_that_is_long_in_coming_is_waited_for_no_longer_than_computing_takes() {
-    let rig = Rig::with_model("worth-way", simulated(), 1).await;
-    let kv = rig.node.workers()[0].kv.now().expect("its memory");
-    // The machine takes the connection and nobody ever reads what comes on it.
-    let silent = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
-    let address = silent.local_addr().expect("bound").to_string();
+async fn pull_deadline_covers_connection_setup() {
+    let harness = TestNode::with_model("policy-way", simulated_model(), 1).await;
+    let kv = harness.node.workers()[0].kv.get().expect("KV connector");
+    // The kernel accepts the connection, but the listener never responds.
+    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
     let fabric = Fabric::start(FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))).expect("started");
     let region = fabric.register(&Region::private(4_096).expect("memory")).expect("registered");
-    let offers = vec![Offer { kind: TransportKind::Tcp, address }];
-    let memory = Descriptor { offers, ..fabric.describe(region, kv.layout).expect("described") };
-    rig.mesh.endpoints().serve(endpoints::worker_kv(7), Arc::new(Opens(memory)));
-    let worker = WorkerId { node: rig.mesh.node().clone(), index: 7 };
-    let incarnation = rig.mesh.incarnation();
+    let offers = vec![TransportOffer { kind: TransportKind::Tcp, address }];
+    let memory = RegionDescriptor { offers, ..fabric.describe(region, kv.layout_digest).expect("described") };
+    harness.mesh.endpoints().serve(endpoints::worker_kv(7), Arc::new(StubProducer(memory)));
+    let worker = WorkerId { node: harness.mesh.node().clone(), index: 7 };
+    let incarnation = harness.mesh.incarnation();
     let source = KvSource { worker, incarnation, compute: false, blocks: BLOCKS, host: 0, disk: 0, reading_ms: 0 };
-    let (spec, context) = (long(8, 700, "way"), Context::new(RequestId(rand::random()), Duration::from_secs(60)));
-    let job = Pull {
-        mesh: &rig.mesh,
+    let (spec, context) = (long_spec(8, 700, "way"), Context::new(RequestId(rand::random()), Duration::from_secs(60)));
+    let job = PullRequest {
+        mesh: &harness.mesh,
         kv: &kv,
         source: &source,
         spec: &spec,
         context: &context,
-        first: 0,
-        blocks: BLOCKS as usize,
-        live: None,
+        first_block: 0,
+        max_blocks: BLOCKS as usize,
+        migrating_attempt: None,
         choice: 0,
-        until: Some(Instant::now() + Duration::from_millis(250)),
+        deadline: Some(Instant::now() + Duration::from_millis(250)),
     };
-    let room = Blocks::new(Vec::new(), &kv.port.returns);
-    let (_, end) = within("an end", pull(&job, room, |_| ())).await;
-    assert_eq!((end, tickets(&rig)), (End::Late, (0, 0)), "given up, not found to be broken");
-    rig.mesh.endpoints().remove(&endpoints::worker_kv(7));
-    empty(&rig).await;
-    rig.end().await;
+    let reserved = BlockGuard::new(Vec::new(), &kv.engine.release_queue);
+    let (_, outcome) = with_timeout("the pull ends", pull_blocks(&job, reserved, |_| ())).await;
+    assert_eq!((outcome, lease_counts(&harness)), (LeaseOutcome::TimedOut, (0, 0)), "the pull times out before the transport fails");
+    harness.mesh.endpoints().remove(&endpoints::worker_kv(7));
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
 }

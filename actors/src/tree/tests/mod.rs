@@ -13,173 +13,172 @@ use starling_engine::simulated::SimulatedModel;
 use starling_ids::ModelId;
 use starling_kv::hash::block_hashes;
 
-use crate::test_harness::Rig;
+use crate::test_harness::TestNode;
 use crate::test_harness::TestModel;
-use crate::test_harness::all;
+use crate::test_harness::collect_frames;
 use crate::test_harness::eventually;
 use crate::test_harness::prompt;
 use crate::test_harness::spec;
-use crate::test_harness::within;
+use crate::test_harness::with_timeout;
 use starling_protocol::generate::GenerateSpec;
 
-/// A router with a client, and two nodes that compute, all in one process but each a node of its own: streams
-/// between them go over links.
-struct Three {
-    front: Rig,
-    workers: Vec<Rig>,
+/// One router node and two worker nodes in one process, connected by network links.
+struct TestCluster {
+    frontend: TestNode,
+    workers: Vec<TestNode>,
 }
 
-impl Three {
+impl TestCluster {
     async fn start(name: &str, model: TestModel) -> Self {
-        let front = Rig::join(&format!("{name}-front"), None, true, Vec::new()).await;
-        let seeds = vec![front.mesh.address().to_string()];
+        let frontend = TestNode::join(&format!("{name}-front"), None, true, Vec::new()).await;
+        let seeds = vec![frontend.mesh.address().to_string()];
         let mut workers = Vec::new();
-        for at in 0..2 {
-            let name = format!("{name}-w{at}");
-            workers.push(Rig::join(&name, Some((model.clone(), 1)), false, seeds.clone()).await);
+        for index in 0..2 {
+            let name = format!("{name}-w{index}");
+            workers.push(TestNode::join(&name, Some((model.clone(), 1)), false, seeds.clone()).await);
         }
-        let three = Self { front, workers };
-        eventually("both workers heard", || three.front.node.heard() == 2).await;
-        three
+        let cluster = Self { frontend, workers };
+        eventually("both workers are synced", || cluster.frontend.node.num_synced_workers() == 2).await;
+        cluster
     }
 
-    async fn end(self) {
-        self.front.at_rest().await;
-        for rig in self.workers {
-            rig.end().await;
+    async fn shutdown(self) {
+        self.frontend.wait_until_idle().await;
+        for harness in self.workers {
+            harness.shutdown().await;
         }
-        self.front.end().await;
+        self.frontend.shutdown().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_code_serves_workers_of_other_nodes() {
-    let three = Three::start("tree-remote", TestModel::new()).await;
+async fn remote_workers_serve_requests_and_tokenizers() {
+    let cluster = TestCluster::start("tree-remote", TestModel::new()).await;
     let mut served = HashSet::new();
-    let mut kind = 0;
-    // A worker whose node is suspected for a moment gets nothing meanwhile, so this waits for both rather than count.
+    let mut seed = 0;
+    // A briefly suspected worker receives no requests, so loop until both have served one.
     while served.len() < 2 {
-        let stream = three.front.generate(spec(prompt(kind * 100, 320), 20)).await.expect("accepted");
+        let stream = cluster.frontend.generate(spec(prompt(seed * 100, 320), 20)).await.expect("accepted");
         served.insert(stream.worker.clone());
-        let frames = all(stream).await.expect("an answer");
+        let frames = collect_frames(stream).await.expect("completed");
         let tokens: Vec<_> = frames.iter().flat_map(|frame| frame.tokens.iter().map(|token| token.id)).collect();
         assert_eq!(tokens, (1..=20).collect::<Vec<_>>());
-        kind += 1;
-        assert!(kind < 40, "one worker was never asked");
+        seed += 1;
+        assert!(seed < 40, "one worker received no requests");
     }
-    eventually("all blocks indexed", || three.front.node.indexed_blocks() == 20 * kind as usize).await;
-    // One whose node is suspected for a moment is passed over; then the other one holds the prefix too.
-    let mut warm = 0;
+    eventually("all blocks indexed", || cluster.frontend.node.indexed_blocks() == 20 * seed as usize).await;
+    // Retry in case the prefix's worker is briefly suspected and skipped.
+    let mut max_cached = 0;
     for _ in 0..3 {
-        let frames = three.front.complete(spec(prompt(100, 320), 1)).await.expect("an answer");
-        warm = frames[0].cached_tokens.expect("told").max(warm);
+        let frames = cluster.frontend.complete(spec(prompt(100, 320), 1)).await.expect("completed");
+        max_cached = frames[0].cached_tokens.expect("reported").max(max_cached);
     }
-    assert!(warm >= 304);
-    let card = three.front.node.client().models()[0].card.clone();
-    let bundle = three.front.node.client().bundle(&card).await.expect("fetched over a link");
+    assert!(max_cached >= 304);
+    let card = cluster.frontend.node.client().models()[0].card.clone();
+    let bundle = cluster.frontend.node.client().tokenizer_bundle(&card).await.expect("fetched over a link");
     assert_eq!(bundle.digest(), card.bundle_digest);
-    three.end().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_leaves_frees_the_sequences_of_another_node() {
-    let three = Three::start("tree-cancel", TestModel::slow(5)).await;
-    let calls = (0..6).map(|kind| three.front.generate(spec(prompt(kind, 40), 4_000)));
+async fn dropping_streams_cancels_remote_sequences() {
+    let cluster = TestCluster::start("tree-cancel", TestModel::slow(5)).await;
+    let calls = (0..6).map(|seed| cluster.frontend.generate(spec(prompt(seed, 40), 4_000)));
     let streams: Vec<_> = join_all(calls).await.into_iter().map(|stream| stream.expect("accepted")).collect();
-    assert_eq!(three.front.node.reservations(), 6);
-    let in_flight = || three.workers.iter().map(|rig| rig.node.in_flight()).sum::<usize>();
+    assert_eq!(cluster.frontend.node.num_reservations(), 6);
+    let in_flight = || cluster.workers.iter().map(|harness| harness.node.in_flight()).sum::<usize>();
     assert_eq!(in_flight(), 6);
     drop(streams);
     eventually("nothing in flight", || in_flight() == 0).await;
-    three.end().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ded_a_node_that_leaves_in_the_middle_of_answers_is_replaced_and_no_token_is_lost() {
-    let mut three = Three::start("tree-leave", TestModel::slow(5)).await;
-    let calls = (0..8).map(|kind| three.front.generate(spec(prompt(kind * 40, 40), 200)));
+async fn mid_stream_failover_loses_no_tokens() {
+    let mut cluster = TestCluster::start("tree-leave", TestModel::slow(5)).await;
+    let calls = (0..8).map(|seed| cluster.frontend.generate(spec(prompt(seed * 40, 40), 200)));
     let streams: Vec<_> = join_all(calls).await.into_iter().map(|stream| stream.expect("accepted")).collect();
-    let gone = three.workers.pop().expect("a worker node");
-    let name = gone.mesh.node().clone();
-    gone.mesh.leave().await;
-    for kind in 100..104 {
-        let frames = three.front.complete(spec(prompt(kind, 40), 2)).await.expect("the other one serves");
+    let departing = cluster.workers.pop().expect("a worker node");
+    let name = departing.mesh.node().clone();
+    departing.mesh.leave().await;
+    for seed in 100..104 {
+        let frames = cluster.frontend.complete(spec(prompt(seed, 40), 2)).await.expect("the remaining worker serves");
         assert_eq!(frames.len(), 2);
     }
-    assert!(streams.iter().any(|stream| stream.worker.node == name), "the test is about a loss");
+    assert!(streams.iter().any(|stream| stream.worker.node == name), "the departed node must have had a request");
     for stream in streams {
-        let frames = all(stream).await.expect("every answer is whole");
+        let frames = collect_frames(stream).await.expect("every request completes");
         assert_eq!(frames.iter().filter(|frame| frame.finish.is_some()).count(), 1);
-        assert_eq!(frames.iter().filter(|frame| frame.cached_tokens.is_some()).count(), 1, "told once");
+        assert_eq!(frames.iter().filter(|frame| frame.cached_tokens.is_some()).count(), 1, "cached tokens are reported once");
         assert!(frames.iter().flat_map(|frame| &frame.tokens).map(|token| token.id).eq(1..=200));
     }
-    let front = &three.front;
-    eventually("it left the list", || front.node.client().models().iter().all(|model| model.workers == 1)).await;
-    three.end().await;
+    let frontend = &cluster.frontend;
+    eventually("the worker is removed from the catalog", || frontend.node.client().models().iter().all(|model| model.workers == 1)).await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_router_that_goes_is_replaced_by_the_next_in_rank() {
-    let three = Three::start("tree-owner", TestModel::new()).await;
-    let seeds = vec![three.front.mesh.address().to_string()];
-    let second = Rig::join("tree-owner-second", None, true, seeds).await;
-    eventually("the second hears both", || second.node.heard() == 2).await;
-    within("served through either", async {
-        for kind in 0..5 {
-            assert_eq!(second.complete(spec(prompt(kind, 40), 2)).await.expect("served").len(), 2);
+async fn next_ranked_router_replaces_departed_router() {
+    let cluster = TestCluster::start("tree-owner", TestModel::new()).await;
+    let seeds = vec![cluster.frontend.mesh.address().to_string()];
+    let second = TestNode::join("tree-owner-second", None, true, seeds).await;
+    eventually("the second router syncs both workers", || second.node.num_synced_workers() == 2).await;
+    with_timeout("served through either", async {
+        for seed in 0..5 {
+            assert_eq!(second.complete(spec(prompt(seed, 40), 2)).await.expect("served").len(), 2);
         }
     })
     .await;
-    three.front.mesh.leave().await;
-    let call = second.generate_within(spec(prompt(50, 40), 2), Duration::from_secs(10));
-    assert_eq!(all(call.await.expect("served by the next")).await.expect("an answer").len(), 2);
-    for rig in three.workers {
-        rig.end().await;
+    cluster.frontend.mesh.leave().await;
+    let call = second.generate_with_timeout(spec(prompt(50, 40), 2), Duration::from_secs(10));
+    assert_eq!(collect_frames(call.await.expect("routed by the second router")).await.expect("completed").len(), 2);
+    for harness in cluster.workers {
+        harness.shutdown().await;
     }
-    second.end().await;
+    second.shutdown().await;
 }
 
-/// The product's own scheduler and block pool, with predicted times.
-fn simulated() -> Arc<dyn LoadedModel> {
+/// Loads a model that uses the production scheduler and block pool with simulated step times.
+fn simulated_model() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
         path: None,
         served_name: Some(ModelId::new("test").expect("name")),
         kv_bytes: 64 << 20,
-        sequences_max: 16,
-        waiting_max: 64,
-        batch_tokens_max: 512,
+        max_num_seqs: 16,
+        max_waiting: 64,
+        max_num_batched_tokens: 512,
         identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_real_scheduler_serves_shares_prefixes_and_is_empty_at_rest() {
-    let rig = Rig::with_model("tree-simulated", simulated(), 3).await;
-    let calls = (0..24).map(|kind| rig.complete(text(kind, 200, 12)));
+async fn production_scheduler_reuses_prefixes_and_releases_requests() {
+    let harness = TestNode::with_model("tree-simulated", simulated_model(), 3).await;
+    let calls = (0..24).map(|seed| harness.complete(portable_spec(seed, 200, 12)));
     for frames in join_all(calls).await {
-        let frames = frames.expect("an answer");
+        let frames = frames.expect("completed");
         assert_eq!(frames.iter().map(|frame| frame.tokens.len()).sum::<usize>(), 12);
         assert_eq!(frames.iter().filter(|frame| frame.finish.is_some()).count(), 1);
     }
-    rig.at_rest().await;
-    let first = rig.generate(text(900, 2_000, 4)).await.expect("accepted");
-    let holder = first.worker.clone();
-    all(first).await.expect("an answer");
-    let known = || rig.node.client().models()[0].card.clone();
-    let chain = block_hashes(known().hash_seed, &text(900, 2_000, 4).prompt, known().block_tokens as usize);
-    eventually("its blocks indexed", || rig.node.hit_blocks(&holder, &chain) >= 124).await;
+    harness.wait_until_idle().await;
+    let first = harness.generate(portable_spec(900, 2_000, 4)).await.expect("accepted");
+    let prefix_owner = first.worker.clone();
+    collect_frames(first).await.expect("completed");
+    let card = || harness.node.client().models()[0].card.clone();
+    let chain = block_hashes(card().hash_seed, &portable_spec(900, 2_000, 4).prompt, card().block_size as usize);
+    eventually("the prompt is indexed", || harness.node.hit_blocks(&prefix_owner, &chain) >= 124).await;
     for _ in 0..3 {
-        let stream = rig.generate(text(900, 2_000, 4)).await.expect("accepted");
-        assert_eq!(stream.worker, holder);
-        assert!(all(stream).await.expect("an answer")[0].cached_tokens.expect("told") >= 1_900);
+        let stream = harness.generate(portable_spec(900, 2_000, 4)).await.expect("accepted");
+        assert_eq!(stream.worker, prefix_owner);
+        assert!(collect_frames(stream).await.expect("completed")[0].cached_tokens.expect("reported") >= 1_900);
     }
-    let gone = join_all((0..12).map(|kind| rig.generate(text(kind + 50, 300, 4_000)))).await;
-    drop(gone);
-    rig.end().await;
+    let canceled = join_all((0..12).map(|seed| harness.generate(portable_spec(seed + 50, 300, 4_000)))).await;
+    drop(canceled);
+    harness.shutdown().await;
 }
 
-/// A prompt of tokens that every vocabulary has.
-fn text(kind: u32, len: u32, tokens_max: u32) -> GenerateSpec {
-    spec((0..len).map(|at| (kind * 37 + at * 7) % 200 + 20).collect(), tokens_max)
+/// Builds a request whose token IDs are valid in any vocabulary.
+fn portable_spec(seed: u32, len: u32, max_tokens: u32) -> GenerateSpec {
+    spec((0..len).map(|index| (seed * 37 + index * 7) % 200 + 20).collect(), max_tokens)
 }

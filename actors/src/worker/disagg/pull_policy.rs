@@ -1,47 +1,45 @@
-//! Whether blocks of a peer come sooner than they are computed here, and how long to wait for them. Pure.
+//! Decides whether pulling a cached prefix is faster than recomputing it, and sets the pull
+//! timeout.
 //!
-//! Called before a ticket is opened, with this worker's own rates: a router's choice may rest on an older account, and on the
-//! mean of many workers. The same comparison as the lower tiers make ([`starling_kv::offload`]), with the link in place of a disk.
+//! The worker rechecks the router's decision with its own rates, because the router's may be stale
+//! or averaged over workers. [`starling_kv::offload`] makes the same comparison for disk reads.
 
 use std::time::Duration;
 
-use starling_protocol::disagg::KvLink;
-use starling_protocol::load::Rates;
+use starling_protocol::disagg::KvTransferRate;
+use starling_protocol::load::StepRates;
 
-/// What a ticket costs besides its bytes, milliseconds.
-const TICKET_MS: f64 = 5.0;
-/// Shortest and longest wait.
-const WAIT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(3));
+const LEASE_OVERHEAD_MS: f64 = 5.0;
+/// Minimum and maximum pull timeout.
+const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(3));
 
-/// What is known here of moving blocks and of computing them.
+/// Local estimates of transfer and prefill speed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Known {
-    /// How fast blocks come.
-    pub(crate) link: KvLink,
-    /// How fast they are computed; `None` before that was learned.
-    pub(crate) rates: Option<Rates>,
-    /// Tokens in one block.
-    pub(crate) block_tokens: u32,
-    /// Tokens computed in one step.
-    pub(crate) step_tokens: u32,
-    /// What the peer is expected to take for reading them from its own slower tiers, milliseconds; they move meanwhile.
-    pub(crate) reading_ms: u32,
+pub(crate) struct PullCostModel {
+    pub(crate) link: KvTransferRate,
+    /// `None` until measured.
+    pub(crate) rates: Option<StepRates>,
+    pub(crate) block_size: u32,
+    pub(crate) max_num_batched_tokens: u32,
+    /// Expected time for the peer to read its offload tiers, which overlaps with the transfer.
+    pub(crate) onboard_ms: u32,
 }
 
-impl Known {
-    /// How long to wait for so many blocks; `None` when they are computed sooner than they come. What is not known speaks
-    /// for the blocks: whoever chose them had a reason.
-    pub(crate) fn patience(&self, blocks: u32) -> Option<Duration> {
-        let (Some(rates), Some(moving)) = (self.rates, self.link.transfer_ms(blocks)) else { return Some(WAIT.1) };
-        let tokens = f64::from(blocks) * f64::from(self.block_tokens);
-        let steps = (tokens / f64::from(self.step_tokens.max(1))).ceil();
-        let computing = tokens * rates.prefill_ms_per_token + steps * rates.step_ms;
-        // Rates that are no numbers say nothing.
-        if moving.max(f64::from(self.reading_ms)) + TICKET_MS >= computing {
+impl PullCostModel {
+    /// Returns the timeout for pulling `blocks`, or `None` if recomputing is faster. Without
+    /// estimates, the router's decision to pull stands.
+    pub(crate) fn pull_timeout(&self, blocks: u32) -> Option<Duration> {
+        let (Some(rates), Some(transfer_ms)) = (self.rates, self.link.transfer_ms(blocks)) else { return Some(TIMEOUT_RANGE.1) };
+        let tokens = f64::from(blocks) * f64::from(self.block_size);
+        let steps = (tokens / f64::from(self.max_num_batched_tokens.max(1))).ceil();
+        let compute_ms = tokens * rates.prefill_ms_per_token + steps * rates.step_ms;
+        // NaN rates fail this comparison and so count as unknown.
+        if transfer_ms.max(f64::from(self.onboard_ms)) + LEASE_OVERHEAD_MS >= compute_ms {
             return None;
         }
-        // Twice as long as computing: what has come by then is kept, and whatever a moment's load cost is not paid twice.
-        Some(Duration::try_from_secs_f64(computing * 2.0 / 1e3).unwrap_or(WAIT.1).clamp(WAIT.0, WAIT.1))
+        // Allow twice the compute time to ride out load spikes. Blocks received before the timeout
+        // are kept.
+        Some(Duration::try_from_secs_f64(compute_ms * 2.0 / 1e3).unwrap_or(TIMEOUT_RANGE.1).clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1))
     }
 }
 
@@ -51,47 +49,47 @@ mod tests {
 
     use super::*;
 
-    fn known(bytes_per_ms: f64, prefill_ms_per_token: f64) -> Known {
-        let rates = Rates { prefill_ms_per_token, decode_ms_per_sequence: 1.0, step_ms: 2.0 };
-        let link = KvLink { block_bytes: 1_000, bytes_per_ms };
-        Known { link, rates: Some(rates), block_tokens: 16, step_tokens: 256, reading_ms: 0 }
+    fn cost_model(bytes_per_ms: f64, prefill_ms_per_token: f64) -> PullCostModel {
+        let rates = StepRates { prefill_ms_per_token, decode_ms_per_sequence: 1.0, step_ms: 2.0 };
+        let link = KvTransferRate { block_bytes: 1_000, bytes_per_ms };
+        PullCostModel { link, rates: Some(rates), block_size: 16, max_num_batched_tokens: 256, onboard_ms: 0 }
     }
 
     #[test]
-    fn a_link_that_is_slower_than_computing_is_not_used() {
-        // 64 blocks: 64 ms and 5 beside 4 steps of 2 ms and a token's time 1,024 times.
-        assert_eq!(known(1_000.0, 0.01).patience(64), None, "18 ms to compute");
-        assert_eq!(known(1_000.0, 0.05).patience(64), None, "59 ms to compute");
-        assert_eq!(known(1_000.0, 0.1).patience(64), Some(WAIT.0), "110 ms to compute");
-        assert_eq!(known(1_000.0, 1.0).patience(64), Some(Duration::from_millis(2_064)));
-        assert_eq!(known(1_000.0, 9.0).patience(64), Some(WAIT.1));
-        assert_eq!(known(1.0, 1.0).patience(64), None, "a link of 1 kB/s");
+    fn slow_link_falls_back_to_recompute() {
+        // 64 blocks take 64 + 5 ms to pull, or 4 steps of 2 ms plus 1,024 tokens to prefill.
+        assert_eq!(cost_model(1_000.0, 0.01).pull_timeout(64), None, "18 ms to compute");
+        assert_eq!(cost_model(1_000.0, 0.05).pull_timeout(64), None, "59 ms to compute");
+        assert_eq!(cost_model(1_000.0, 0.1).pull_timeout(64), Some(TIMEOUT_RANGE.0), "110 ms to compute");
+        assert_eq!(cost_model(1_000.0, 1.0).pull_timeout(64), Some(Duration::from_millis(2_064)));
+        assert_eq!(cost_model(1_000.0, 9.0).pull_timeout(64), Some(TIMEOUT_RANGE.1));
+        assert_eq!(cost_model(1.0, 1.0).pull_timeout(64), None, "a link of 1 kB/s");
     }
 
     #[test]
-    fn a_peer_that_reads_them_slower_than_they_are_computed_is_not_waited_for() {
-        // 110 ms to compute, 64 ms to move.
-        let reading = |reading_ms| Known { reading_ms, ..known(1_000.0, 0.1) }.patience(64);
-        assert_eq!((reading(60), reading(100), reading(106)), (Some(WAIT.0), Some(WAIT.0), None));
+    fn slow_onboarding_falls_back_to_recompute() {
+        // 110 ms to compute, 64 ms to transfer.
+        let with_onboard_ms = |onboard_ms| PullCostModel { onboard_ms, ..cost_model(1_000.0, 0.1) }.pull_timeout(64);
+        assert_eq!((with_onboard_ms(60), with_onboard_ms(100), with_onboard_ms(106)), (Some(TIMEOUT_RANGE.0), Some(TIMEOUT_RANGE.0), None));
     }
 
     #[test]
-    fn what_is_not_known_speaks_for_the_blocks() {
-        assert_eq!(Known { rates: None, ..known(1.0, 1.0) }.patience(64), Some(WAIT.1));
-        assert_eq!(known(0.0, 1.0).patience(64), Some(WAIT.1));
+    fn missing_estimates_default_to_pull() {
+        assert_eq!(PullCostModel { rates: None, ..cost_model(1.0, 1.0) }.pull_timeout(64), Some(TIMEOUT_RANGE.1));
+        assert_eq!(cost_model(0.0, 1.0).pull_timeout(64), Some(TIMEOUT_RANGE.1));
     }
 
     proptest! {
         #[test]
-        fn blocks_are_waited_for_only_where_that_is_sooner(
+        fn pulls_only_when_faster(
             bytes_per_ms in 0.1f64..1e6, ms in 0.0001f64..10.0, blocks in 1u32..4_000,
         ) {
-            let known = known(bytes_per_ms, ms);
-            let computing = f64::from(blocks * 16) * ms + (f64::from(blocks) / 16.0).ceil() * 2.0;
-            let moving = f64::from(blocks) * 1_000.0 / bytes_per_ms + TICKET_MS;
-            let patience = known.patience(blocks);
-            prop_assert_eq!(patience.is_some(), moving < computing);
-            prop_assert!(patience.is_none_or(|wait| (WAIT.0..=WAIT.1).contains(&wait)));
+            let cost_model = cost_model(bytes_per_ms, ms);
+            let compute_ms = f64::from(blocks * 16) * ms + (f64::from(blocks) / 16.0).ceil() * 2.0;
+            let transfer_ms = f64::from(blocks) * 1_000.0 / bytes_per_ms + LEASE_OVERHEAD_MS;
+            let timeout = cost_model.pull_timeout(blocks);
+            prop_assert_eq!(timeout.is_some(), transfer_ms < compute_ms);
+            prop_assert!(timeout.is_none_or(|wait| (TIMEOUT_RANGE.0..=TIMEOUT_RANGE.1).contains(&wait)));
         }
     }
 }

@@ -1,8 +1,8 @@
-//! A request whose first blocks come from another worker: pulled, adopted, then computed here from where they end.
+//! Serves a request whose prefix KV comes from another worker.
 //!
-//! Called by the generate door once such a request is accepted. The other worker computes the prompt and its first token,
-//! or only gives what it has cached. Whatever does not come is computed here: the request never fails because of its
-//! source. Never: tells a client a token twice. Bounds: one task a request, owned by the worker's life.
+//! The source either runs prefill and samples the first token, or provides a cached prefix. Missing
+//! blocks are recomputed locally, so a source failure never fails the request or duplicates a
+//! token.
 
 use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
@@ -21,196 +21,193 @@ use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::command::Arrived;
-use crate::engine_handle::command::Command;
-use crate::engine_handle::command::Room;
-use crate::engine_handle::handle::Port;
-use crate::engine_handle::migration::Luggage;
-use crate::engine_handle::migration::TakenOver;
-use crate::engine_handle::request::AnswerStart;
-use crate::engine_handle::request::Delivery;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::command::BlockImport;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::command::BlockReservation;
+use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::migration::MigratedBlocks;
+use crate::engine_handle::migration::InboundMigration;
+use crate::engine_handle::request::ChoiceInput;
+use crate::engine_handle::request::RequestOutput;
 use crate::engine_handle::request::RequestKey;
 use crate::engine_handle::request::Submission;
-use crate::transfer::End;
-use crate::transfer::Heard;
-use crate::transfer::KvFace;
-use crate::transfer::Pull;
-use crate::transfer::pull;
-use crate::worker::context::WorkerShared;
-use crate::worker::errors::busy;
-use crate::worker::errors::refusal;
-use super::pull_policy::Known;
+use crate::transfer::LeaseOutcome;
+use crate::transfer::PullEvent;
+use crate::transfer::KvConnector;
+use crate::transfer::PullRequest;
+use crate::transfer::pull_blocks;
+use crate::worker::context::WorkerContext;
+use crate::worker::errors::unavailable;
+use crate::worker::errors::admission_error;
+use super::pull_policy::PullCostModel;
 
-/// A request and where its first blocks are.
-pub(crate) struct Sourced {
-    pub(crate) shared: Arc<WorkerShared>,
-    pub(crate) port: Arc<Port>,
-    pub(crate) kv: Arc<KvFace>,
+pub(crate) struct RemoteKvRequest {
+    pub(crate) shared: Arc<WorkerContext>,
+    pub(crate) engine: Arc<EngineHandle>,
+    pub(crate) kv: Arc<KvConnector>,
     pub(crate) source: KvSource,
     pub(crate) spec: GenerateSpec,
     pub(crate) context: Context,
     pub(crate) seed: HashSeed,
     pub(crate) key: RequestKey,
-    pub(crate) outbox: mpsc::Sender<Delivery>,
+    pub(crate) outbox: mpsc::Sender<RequestOutput>,
 }
 
-/// What the source did for it.
 #[derive(Default)]
-struct Brought {
-    here: Option<Blocks>,
-    first: usize,
-    ready: Option<Blocks>,
-    /// The first token, when the source computed it; `true` when it ended the answer.
-    said: Option<(TokenId, bool)>,
-    /// All tokens of the sequence that the source began, and how many of them lie in its blocks, the last one filled in part.
-    last: Option<(Vec<TokenId>, usize)>,
+struct PulledPrefix {
+    cached: Option<BlockGuard>,
+    first_block: usize,
+    received: Option<BlockGuard>,
+    /// The token sampled by the source, and whether it finished the request.
+    first_token: Option<(TokenId, bool)>,
+    /// The sequence's tokens and its number of computed tokens, if the source migrated it after
+    /// prefill.
+    cutover: Option<(Vec<TokenId>, usize)>,
 }
 
-/// Whether a request can be served this way at all; others are computed here from their beginning.
-pub(crate) fn fits(shared: &WorkerShared, spec: &GenerateSpec, kv_blocks: u32) -> bool {
+/// Returns whether a request can use remote KV. Other requests are prefilled locally.
+pub(crate) fn is_eligible(shared: &WorkerContext, spec: &GenerateSpec, kv_blocks: u32) -> bool {
     let card = shared.model.card();
-    let (tokens, block) = (spec.prompt.len(), card.block_tokens as usize);
-    let known = spec.prompt.iter().all(|id| *id < card.vocab_size);
-    let holds = tokens < card.context_length as usize && tokens / block.max(1) + 2 < kv_blocks as usize;
-    spec.choices == 1 && spec.so_far.is_empty() && known && holds && tokens >= block
+    let (tokens, block_size) = (spec.prompt.len(), card.block_size as usize);
+    let valid_tokens = spec.prompt.iter().all(|id| *id < card.vocab_size);
+    let fits_in_pool = tokens < card.context_length as usize && tokens / block_size.max(1) + 2 < kv_blocks as usize;
+    spec.choices == 1 && spec.partial_outputs.is_empty() && valid_tokens && fits_in_pool && tokens >= block_size
 }
 
-/// Serves it. Its frames go to the outbox like those of any other request.
-pub(crate) async fn run(sourced: Sourced) {
-    let outbox = sourced.outbox.clone();
-    let prompt: Arc<[TokenId]> = sourced.spec.prompt.as_slice().into();
-    let brought = tokio::select! {
+/// Pulls the prefix, then submits the request to the local engine.
+pub(crate) async fn run(request: RemoteKvRequest) {
+    let outbox = request.outbox.clone();
+    let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
+    let pulled = tokio::select! {
         biased;
-        // The client left: the guards give all back.
+        // The client disconnected; the guards release all blocks.
         () = outbox.closed() => return,
-        brought = bring(&sourced, &prompt) => brought,
+        pulled = pull_prefix(&request, &prompt) => pulled,
     };
-    go_on(sourced, prompt, brought).await;
+    submit_to_engine(request, prompt, pulled).await;
 }
 
-/// Pulls what the source gives.
-async fn bring(sourced: &Sourced, prompt: &Arc<[TokenId]>) -> Brought {
-    let Sourced { shared, port, kv, source, spec, context, .. } = sourced;
-    let mut hashes = block_hashes(sourced.seed, prompt, shared.model.card().block_tokens as usize);
+async fn pull_prefix(request: &RemoteKvRequest, prompt: &Arc<[TokenId]>) -> PulledPrefix {
+    let RemoteKvRequest { shared, engine, kv, source, spec, context, .. } = request;
+    let mut hashes = block_hashes(request.seed, prompt, shared.model.card().block_size as usize);
     if !source.compute {
         hashes.truncate(source.blocks as usize);
     }
-    // What the source computes ends in a block that is filled in part.
+    // A remote prefill also transfers the partial last block.
     let extra = usize::from(source.compute);
-    let blocks = hashes.len() + extra;
-    let Ok(Some(Room { here, room })) = port.reserve_blocks(hashes, prompt.clone(), extra).await else {
-        count(source, "no_capacity");
-        return Brought::default();
+    let max_blocks = hashes.len() + extra;
+    let Ok(Some(BlockReservation { cached, reserved })) = engine.reserve_blocks(hashes, prompt.clone(), extra).await else {
+        record_outcome(source, "no_capacity");
+        return PulledPrefix::default();
     };
-    let first = here.slots().len();
-    if room.slots().is_empty() && !source.compute {
-        // It is all here by now.
-        return Brought { here: Some(here), first, ..Brought::default() };
+    let first_block = cached.slots().len();
+    if reserved.slots().is_empty() && !source.compute {
+        // The whole prefix is already cached locally.
+        return PulledPrefix { cached: Some(cached), first_block, ..PulledPrefix::default() };
     }
-    let mut until = None;
+    let mut deadline = None;
     if !source.compute {
-        let Some(wait) = known(sourced).patience(u32::try_from(room.slots().len()).unwrap_or(u32::MAX)) else {
-            count(source, "slower");
-            return Brought { here: Some(here), first, ..Brought::default() };
+        let Some(timeout) = pull_cost_model(request).pull_timeout(u32::try_from(reserved.slots().len()).unwrap_or(u32::MAX)) else {
+            record_outcome(source, "slower");
+            return PulledPrefix { cached: Some(cached), first_block, ..PulledPrefix::default() };
         };
-        until = Some(Instant::now() + wait);
+        deadline = Some(Instant::now() + timeout);
     }
-    let job = Pull { mesh: &shared.mesh, kv, source, spec, context, first, blocks, live: None, choice: 0, until };
-    let (mut said, mut last) = (None, None);
-    let (ready, end) = pull(&job, room, |heard| match heard {
-        Heard::Frame(frame) if said.is_none() => said = tell(sourced, frame),
-        Heard::Frame(_) | Heard::Cut | Heard::Over => {}
-        Heard::Last { tokens, computed, .. } => last = Some((tokens, computed)),
+    let job = PullRequest { mesh: &shared.mesh, kv, source, spec, context, first_block, max_blocks, migrating_attempt: None, choice: 0, deadline };
+    let (mut first_token, mut cutover) = (None, None);
+    let (received, outcome) = pull_blocks(&job, reserved, |event| match event {
+        PullEvent::Frame(frame) if first_token.is_none() => first_token = forward_first_token(request, frame),
+        PullEvent::Frame(_) | PullEvent::CutoverRequested | PullEvent::Finished => {}
+        PullEvent::Cutover { tokens, num_computed_tokens, .. } => cutover = Some((tokens, num_computed_tokens)),
     })
     .await;
-    count(source, end.label());
-    if end != End::Complete {
-        tracing::info!(request = %context.request, source = %source.worker, end = end.label(), "computing the rest here");
+    record_outcome(source, outcome.label());
+    if outcome != LeaseOutcome::Complete {
+        tracing::info!(request = %context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
     }
-    Brought { here: Some(here), first, ready, said, last }
+    PulledPrefix { cached: Some(cached), first_block, received, first_token, cutover }
 }
 
-/// What this worker knows of its link and of its own speed.
-fn known(sourced: &Sourced) -> Known {
-    let Sourced { shared, port, kv, .. } = sourced;
-    Known {
-        link: kv.link(),
-        rates: port.load.borrow().rates,
-        block_tokens: shared.model.card().block_tokens,
-        step_tokens: port.limits.get().map_or(1, |limits| limits.batch_tokens_max),
-        reading_ms: sourced.source.reading_ms,
+fn pull_cost_model(request: &RemoteKvRequest) -> PullCostModel {
+    let RemoteKvRequest { shared, engine, kv, .. } = request;
+    PullCostModel {
+        link: kv.link_estimate(),
+        rates: engine.load.borrow().rates,
+        block_size: shared.model.card().block_size,
+        max_num_batched_tokens: engine.limits.get().map_or(1, |limits| limits.max_num_batched_tokens),
+        onboard_ms: request.source.reading_ms,
     }
 }
 
-/// Tells the client the first token; the token and whether the answer is over with it.
-fn tell(sourced: &Sourced, mut frame: GenerateFrame) -> Option<(TokenId, bool)> {
+/// Sends the first token to the client. Returns the token and whether it finished the request.
+fn forward_first_token(request: &RemoteKvRequest, mut frame: GenerateFrame) -> Option<(TokenId, bool)> {
     let token = frame.tokens.first()?.id;
-    let card = sourced.shared.model.card();
-    let full = sourced.spec.stop.tokens_max <= 1 || sourced.spec.prompt.len() + 1 >= card.context_length as usize;
-    // A source of an older release is asked for one token, so its end by length is this answer's only if there is room for no other.
-    if frame.finish == Some(FinishReason::Length) && !full {
+    let card = request.shared.model.card();
+    let at_length_limit = request.spec.stop.max_tokens <= 1 || request.spec.prompt.len() + 1 >= card.context_length as usize;
+    // Older sources cap the prefill at one token, so keep `Length` only if the request's own limit
+    // is reached.
+    if frame.finish == Some(FinishReason::Length) && !at_length_limit {
         frame.finish = None;
     }
-    let over = frame.finish.is_some();
-    // A client that has gone is seen by whoever waits for it.
-    sourced.outbox.try_send(Delivery::Frame(frame)).ok();
-    Some((token, over))
+    let finished = frame.finish.is_some();
+    request.outbox.try_send(RequestOutput::Frame(frame)).ok();
+    Some((token, finished))
 }
 
-/// Hands what came to the engine, and the rest of the request with it.
-async fn go_on(sourced: Sourced, prompt: Arc<[TokenId]>, brought: Brought) {
-    let Sourced { port, spec, context, seed, key, outbox, .. } = sourced;
-    let Brought { here, first, ready, said, last } = brought;
-    let over = said.is_some_and(|(_, over)| over);
-    let tokens: Arc<[TokenId]> = match said {
+/// Imports the received blocks and submits the request unless it has already finished.
+async fn submit_to_engine(request: RemoteKvRequest, prompt: Arc<[TokenId]>, pulled: PulledPrefix) {
+    let RemoteKvRequest { engine, spec, context, seed, key, outbox, .. } = request;
+    let PulledPrefix { cached, first_block, received, first_token, cutover } = pulled;
+    let finished = first_token.is_some_and(|(_, finished)| finished);
+    let tokens: Arc<[TokenId]> = match first_token {
         Some((token, _)) => prompt.iter().copied().chain([token]).collect(),
         None => prompt.clone(),
     };
-    let (verdict, answer) = oneshot::channel();
+    let (admission, admission_rx) = oneshot::channel();
     let submission = Submission {
         key,
         hash_seed: seed,
-        answers: vec![AnswerStart { choice: 0, tokens, answered: u32::from(said.is_some()) }],
+        choices: vec![ChoiceInput { choice: 0, tokens, num_output_tokens: u32::from(first_token.is_some()) }],
         sampling: spec.sampling,
         stop: spec.stop,
         logprobs: spec.logprobs,
-        guide: spec.guide,
+        structured_output: spec.structured_output,
         priority: context.priority,
         outbox: outbox.clone(),
-        verdict,
+        admission,
     };
-    let last = last.filter(|(tokens, _)| !over && said.is_some() && **tokens == *submission.answers[0].tokens);
-    let command = match (last, here) {
-        // It goes on from the last token that the source computed.
-        (Some((_, computed)), Some(here)) => Command::TakeOver(Box::new(TakenOver {
+    let cutover = cutover.filter(|(tokens, _)| !finished && first_token.is_some() && **tokens == *submission.choices[0].tokens);
+    let command = match (cutover, cached) {
+        // Resume after the last token that the source computed.
+        (Some((_, num_computed_tokens)), Some(cached)) => EngineCommand::MigrateIn(Box::new(InboundMigration {
             submission,
-            luggage: vec![Luggage { here, ready, computed }],
-            paused: None,
-            coming: Vec::new(),
+            migrated_blocks: vec![MigratedBlocks { cached, received, num_computed_tokens }],
+            paused_at: None,
+            pending: Vec::new(),
         })),
-        (_, here) => {
-            let then = (!over).then(|| Box::new(submission));
-            Command::Arrived(Box::new(Arrived { here, first, ready, seed, tokens: prompt, then }))
+        (_, cached) => {
+            let remainder = (!finished).then(|| Box::new(submission));
+            EngineCommand::ImportBlocks(Box::new(BlockImport { cached, first_block, received, seed, tokens: prompt, submission: remainder }))
         }
     };
-    let sent = port.commands.try_send(command);
-    let last = match sent {
-        Err(TrySendError::Full(_)) => Delivery::Fail(busy("too many requests arrive at once".to_owned())),
-        Err(TrySendError::Disconnected(_)) => Delivery::Fail(busy("the worker is starting".to_owned())),
-        Ok(()) if over => Delivery::End,
-        Ok(()) => match answer.await {
+    let sent = engine.commands.try_send(command);
+    let output = match sent {
+        Err(TrySendError::Full(_)) => RequestOutput::Fail(unavailable("engine command queue is full".to_owned())),
+        Err(TrySendError::Disconnected(_)) => RequestOutput::Fail(unavailable("the worker is starting".to_owned())),
+        Ok(()) if finished => RequestOutput::End,
+        Ok(()) => match admission_rx.await {
             Ok(Ok(_)) => return,
-            // Another worker takes it; the client has been told of no refusal.
-            Ok(Err(error @ SubmitError::Full { .. })) => Delivery::Fail(busy(error.to_string())),
-            Ok(Err(error)) => Delivery::Fail(refusal(&error)),
-            Err(_) => Delivery::Fail(busy("the worker is starting".to_owned())),
+            // The stream is already accepted, so report `Unavailable` to trigger failover.
+            Ok(Err(error @ SubmitError::QueueFull { .. })) => RequestOutput::Fail(unavailable(error.to_string())),
+            Ok(Err(error)) => RequestOutput::Fail(admission_error(&error)),
+            Err(_) => RequestOutput::Fail(unavailable("the worker is starting".to_owned())),
         },
     };
-    outbox.try_send(last).ok();
+    outbox.try_send(output).ok();
 }
 
-fn count(source: &KvSource, outcome: &'static str) {
+fn record_outcome(source: &KvSource, outcome: &'static str) {
     let kind = if source.compute { "remote_prefill" } else { "pull" };
-    metrics::counter!(Metric::WorkerSourced.name(), "kind" => kind, "outcome" => outcome).increment(1);
+    metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => kind, "outcome" => outcome).increment(1);
 }

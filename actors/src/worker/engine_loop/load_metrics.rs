@@ -1,134 +1,131 @@
-//! Turns the engine's numbers into metrics and load reports.
-//!
-//! Called by the engine thread after each step. Gauges are held by [`LoadGauges`], whose drop sets them to zero, so
-//! that a dead engine reports nothing in flight. Never: waits.
+//! Converts engine statistics into metrics and load reports after each step.
 
 use std::time::Duration;
 
-use starling_engine::Measured;
+use starling_engine::StepMeasurement;
 use starling_ids::WorkerId;
-use starling_kv::offload::TierLoad;
-use starling_kv::offload::TierStats;
+use starling_kv::offload::TierUsage;
+use starling_kv::offload::OffloadStats;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::load::LoadReport;
 use starling_protocol::load::TierRates;
-use starling_router::workers::step_time_model::RateBook;
-use starling_router::workers::step_time_model::StepFacts;
+use starling_router::workers::step_time_model::StepTimeModel;
+use starling_router::workers::step_time_model::StepSample;
 use tokio::sync::watch;
 
-/// What was measured so far.
 #[derive(Debug)]
-pub(crate) struct Meter {
+pub(crate) struct LoadMetrics {
     gauges: LoadGauges,
-    rates: RateBook,
+    rates: StepTimeModel,
     last: EngineLoad,
-    tiers: TierStats,
-    /// Blocks of its lower tiers are read for other workers.
-    lends: bool,
+    tiers: OffloadStats,
+    /// Whether peers can pull this worker's offloaded blocks.
+    serves_offloaded: bool,
 }
 
-impl Meter {
-    pub(crate) fn new(worker: &WorkerId, lends: bool) -> Self {
+impl LoadMetrics {
+    pub(crate) fn new(worker: &WorkerId, serves_offloaded: bool) -> Self {
         let gauges = LoadGauges { worker: worker.index.to_string() };
         gauges.set(&EngineLoad::default());
-        Self { gauges, rates: RateBook::default(), last: EngineLoad::default(), tiers: TierStats::default(), lends }
+        Self { gauges, rates: StepTimeModel::default(), last: EngineLoad::default(), tiers: OffloadStats::default(), serves_offloaded }
     }
 
-    /// Enters the numbers of the lower tiers, which routers are told with the next report.
-    pub(crate) fn observe_tiers(&mut self, stats: &TierStats) {
+    /// Records offload tier statistics for metrics and the next load report.
+    pub(crate) fn observe_tiers(&mut self, stats: &OffloadStats) {
         if *stats == self.tiers {
             return;
         }
-        let before = std::mem::replace(&mut self.tiers, *stats);
-        for (reason, left) in [
-            ("slower", stats.slower.saturating_sub(before.slower)),
-            ("stalled", stats.stalled.saturating_sub(before.stalled)),
+        let previous = std::mem::replace(&mut self.tiers, *stats);
+        for (reason, skipped) in [
+            ("slower", stats.skipped_slow.saturating_sub(previous.skipped_slow)),
+            ("stalled", stats.skipped_stalled.saturating_sub(previous.skipped_stalled)),
         ] {
-            if left > 0 {
+            if skipped > 0 {
                 let worker = self.gauges.worker.clone();
-                metrics::counter!(Metric::KvTierLeft.name(), "worker" => worker, "reason" => reason).increment(left);
+                metrics::counter!(Metric::KvTierSkippedBlocks.name(), "worker" => worker, "reason" => reason).increment(skipped);
             }
         }
-        self.gauges.count(Metric::KvTierAsked, stats.asked.saturating_sub(before.asked));
-        self.gauges.count(Metric::KvTierLate, stats.late.saturating_sub(before.late));
-        for (tier, now, before) in [("host", &stats.host, &before.host), ("disk", &stats.disk, &before.disk)] {
+        self.gauges.increment(Metric::KvTierLookupBlocks, stats.lookups.saturating_sub(previous.lookups));
+        self.gauges.increment(Metric::KvTierTimeouts, stats.timeouts.saturating_sub(previous.timeouts));
+        for (tier, current, previous) in [("host", &stats.host, &previous.host), ("disk", &stats.disk, &previous.disk)] {
             let worker = || self.gauges.worker.clone();
             let blocks = metrics::gauge!(Metric::KvTierBlocks.name(), "worker" => worker(), "tier" => tier);
             // Below 2^53, so exact.
-            blocks.set(now.blocks as f64);
-            let count = |metric: Metric, of: fn(&TierLoad) -> u64| {
-                let by = of(now).saturating_sub(of(before));
-                if by > 0 {
-                    metrics::counter!(metric.name(), "worker" => worker(), "tier" => tier).increment(by);
+            blocks.set(current.blocks as f64);
+            let increment = |metric: Metric, field: fn(&TierUsage) -> u64| {
+                let delta = field(current).saturating_sub(field(previous));
+                if delta > 0 {
+                    metrics::counter!(metric.name(), "worker" => worker(), "tier" => tier).increment(delta);
                 }
             };
-            count(Metric::KvTierStored, |load| load.stored);
-            count(Metric::KvTierFetched, |load| load.fetched);
-            count(Metric::KvTierLost, |load| load.evicted + load.refused + load.dropped);
-            count(Metric::KvTierFaults, |load| load.unreadable + load.corrupt + load.unwritten);
+            increment(Metric::KvTierStoredBlocks, |load| load.stored);
+            increment(Metric::KvTierFetchedBlocks, |load| load.fetched);
+            increment(Metric::KvTierDroppedBlocks, |load| load.evicted + load.rejected + load.dropped);
+            increment(Metric::KvTierErrors, |load| load.read_errors + load.corrupt + load.write_errors);
         }
     }
 
-    /// A request that came from another worker was in nobody's batch for so long.
-    pub(crate) fn observe_move(&self, paused: Duration) {
-        tracing::debug!(?paused, "a request goes on here");
-        let pause = metrics::histogram!(Metric::WorkerMovePause.name(), "worker" => self.gauges.worker.clone());
+    /// Records how long a migrated request was paused between source and target.
+    pub(crate) fn observe_migration_pause(&self, paused: Duration) {
+        tracing::debug!(?paused, "migrated request resumed");
+        let pause = metrics::histogram!(Metric::WorkerMigrationPauseSeconds.name(), "worker" => self.gauges.worker.clone());
         pause.record(paused.as_secs_f64());
     }
 
-    /// Learns from a step that was computed in another process.
-    pub(crate) fn learn(&mut self, step: &Measured) {
-        let Measured { took, prefilled, sampled } = *step;
-        self.rates.learn(StepFacts { took, prefilled, sampled });
+    /// Updates the step time model with a step measured on a remote engine.
+    pub(crate) fn observe_remote_step(&mut self, step: &StepMeasurement) {
+        let StepMeasurement { duration, prefill_tokens, sampled_tokens } = *step;
+        self.rates.observe(StepSample { duration, prefill_tokens, sampled_tokens });
     }
 
-    /// Enters the load after a step (`took`) or after a change without one; `admitted` requests were taken so far.
+    /// Records the current load. `elapsed` is the step time, if a step ran, and `admitted` is
+    /// cumulative.
     pub(crate) fn observe(
         &mut self,
         report: &watch::Sender<LoadReport>,
         load: EngineLoad,
         admitted: u64,
-        took: Option<Duration>,
+        elapsed: Option<Duration>,
     ) {
-        let sampled = load.tokens_generated.saturating_sub(self.last.tokens_generated);
-        let prefilled = load.tokens_prefilled.saturating_sub(self.last.tokens_prefilled);
+        let sampled_tokens = load.tokens_generated.saturating_sub(self.last.tokens_generated);
+        let prefill_tokens = load.tokens_prefilled.saturating_sub(self.last.tokens_prefilled);
         let cached = load.tokens_cached.saturating_sub(self.last.tokens_cached);
-        if let Some(took) = took {
-            self.rates.learn(StepFacts { took, prefilled, sampled });
+        if let Some(elapsed) = elapsed {
+            self.rates.observe(StepSample { duration: elapsed, prefill_tokens, sampled_tokens });
             let step = metrics::histogram!(Metric::WorkerStepSeconds.name(), "worker" => self.gauges.worker.clone());
-            step.record(took.as_secs_f64());
+            step.record(elapsed.as_secs_f64());
         }
         let recomputed = load.tokens_recomputed.saturating_sub(self.last.tokens_recomputed);
-        self.gauges.count(Metric::WorkerTokensRecomputed, recomputed);
-        self.gauges.count(Metric::WorkerTokensGenerated, sampled);
-        self.gauges.count(Metric::WorkerTokensPrefilled, prefilled);
-        self.gauges.count(Metric::WorkerTokensCached, cached);
+        self.gauges.increment(Metric::WorkerTokensRecomputed, recomputed);
+        self.gauges.increment(Metric::WorkerTokensGenerated, sampled_tokens);
+        self.gauges.increment(Metric::WorkerTokensPrefilled, prefill_tokens);
+        self.gauges.increment(Metric::WorkerTokensCached, cached);
         if load != self.last {
             self.gauges.set(&load);
         }
         self.last = load;
-        report.send_if_modified(|told| {
-            let (rates, tiers) = (self.rates.rates(), tier_rates(&self.tiers, self.lends));
-            let now = LoadReport { load, admitted, rates, turn_age_ms: 0, tiers, ..told.clone() };
-            let much = now.differs_much(told);
-            // Small changes are kept too, for the next heartbeat, but wake nobody.
-            if much || now.load != told.load || now.admitted != told.admitted || now.tiers != told.tiers {
-                *told = now;
+        report.send_if_modified(|published| {
+            let (rates, tiers) = (self.rates.rates(), tier_rates(&self.tiers, self.serves_offloaded));
+            let current = LoadReport { load, admitted, rates, heartbeat_age_ms: 0, tiers, ..published.clone() };
+            let significant = current.differs_significantly(published);
+            // Small changes are stored for the next heartbeat without notifying subscribers.
+            if significant || current.load != published.load || current.admitted != published.admitted || current.tiers != published.tiers {
+                *published = current;
             }
-            much
+            significant
         });
     }
 }
 
-/// What routers are told of the lower tiers; `None` when there are none.
-fn tier_rates(stats: &TierStats, lends: bool) -> Option<TierRates> {
-    let any = stats.host.blocks_max + stats.disk.blocks_max > 0;
+/// Returns the offload read latencies reported to routers, or `None` without offload tiers.
+fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates> {
+    let has_tiers = stats.host.max_blocks + stats.disk.max_blocks > 0;
     let (host_ms, disk_ms) = (stats.host.block_ms, stats.disk.block_ms);
-    any.then_some(TierRates { host_ms, disk_ms, disk_wait_ms: stats.disk_wait_ms, lends })
+    has_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms: stats.disk_wait_ms, lends: serves_offloaded })
 }
 
-/// The gauges of one engine, zero before and after it.
+/// An engine's gauges. Reset on drop, so that a stopped engine reports no load.
 #[derive(Debug)]
 struct LoadGauges {
     worker: String,
@@ -137,18 +134,18 @@ struct LoadGauges {
 impl LoadGauges {
     fn set(&self, load: &EngineLoad) {
         for (metric, value) in [
-            (Metric::WorkerRunning, load.running),
-            (Metric::WorkerWaiting, load.waiting),
-            (Metric::WorkerKvBlocksUsed, load.blocks_pinned),
+            (Metric::WorkerSequencesRunning, load.running),
+            (Metric::WorkerSequencesWaiting, load.waiting),
+            (Metric::WorkerKvBlocksPinned, load.blocks_pinned),
             (Metric::WorkerKvBlocksCached, load.blocks_cached),
         ] {
             metrics::gauge!(metric.name(), "worker" => self.worker.clone()).set(f64::from(value));
         }
     }
 
-    fn count(&self, metric: Metric, by: u64) {
-        if by > 0 {
-            metrics::counter!(metric.name(), "worker" => self.worker.clone()).increment(by);
+    fn increment(&self, metric: Metric, delta: u64) {
+        if delta > 0 {
+            metrics::counter!(metric.name(), "worker" => self.worker.clone()).increment(delta);
         }
     }
 }

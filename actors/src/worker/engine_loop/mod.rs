@@ -1,9 +1,7 @@
-//! The thread that steps an engine: commands in between steps, deltas out after each.
+//! The engine thread's loop: applies commands, runs a step and delivers its outputs.
 //!
-//! Owned by the worker actor, through [`super::engine_loop::thread`]. Owns the engine, the ledger of live requests and
-//! the event publisher. Never: waits for a client (outboxes hold a request's whole budget), nor for a subscriber.
-//! Bounds: [`crate::engine_handle::command::COMMANDS_MAX`] commands; the engine's own limits on sequences.
-//! If it dies: the actor hears of it and fails, every outbox closes, streams end with a typed fault.
+//! The loop never blocks on a client or subscriber. If it fails, all outboxes close, streams end
+//! with a typed error and the worker actor restarts.
 
 mod transfer_blocks;
 mod load_metrics;
@@ -22,94 +20,92 @@ use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_engine::Engine;
 use starling_engine::LoadedModel;
 use starling_engine::SequenceDelta;
-use starling_engine::SequenceFault;
+use starling_engine::SequenceError;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
 use starling_engine::StepOutput;
 use starling_engine::SubmitError;
-use starling_engine::Carried;
+use starling_engine::IncomingBlocks;
 use starling_engine::simulated::faults::FaultSwitch;
-use starling_engine::simulated::faults::Faulty;
+use starling_engine::simulated::faults::FaultyEngine;
 use starling_engine::stall::report_progress;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
-use starling_kv::offload::TierOptions;
-use starling_kv::offload::TierStats;
+use starling_kv::offload::OffloadOptions;
+use starling_kv::offload::OffloadStats;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::blocks::Place;
-use crate::engine_handle::blocks::Returns;
-use crate::engine_handle::command::Command;
-use crate::engine_handle::handle::Cancels;
-use crate::engine_handle::migration::Arrivals;
-use crate::engine_handle::migration::Luggage;
-use crate::engine_handle::migration::TakenOver;
-use crate::engine_handle::request::AnswerStart;
-use crate::engine_handle::request::Delivery;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::blocks::KvPoolInfo;
+use crate::engine_handle::blocks::BlockReleaser;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::handle::CancelQueue;
+use crate::engine_handle::migration::PendingMigrations;
+use crate::engine_handle::migration::MigratedBlocks;
+use crate::engine_handle::migration::InboundMigration;
+use crate::engine_handle::request::ChoiceInput;
+use crate::engine_handle::request::RequestOutput;
 use crate::engine_handle::request::RequestKey;
 use crate::engine_handle::request::Submission;
 use crate::engine_handle::watchdog::Watchdog;
-use load_metrics::Meter;
-use super::kv_event_publisher::Publisher;
-use super::migration::outbound::Departures;
-use super::request_table::Applied;
-use super::request_table::Ledger;
-use transfer_blocks::Lending;
+use load_metrics::LoadMetrics;
+use super::kv_event_publisher::KvEventPublisher;
+use super::migration::outbound::OutboundMigrations;
+use super::request_table::DeltaOutcome;
+use super::request_table::RequestTable;
+use transfer_blocks::TransferBlocks;
 
-/// Longest wait for a command while an engine says it is idle with requests in it.
-const RECHECK: Duration = Duration::from_millis(20);
+/// Poll interval while the engine reports idle but still has requests.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a step waits at most for running requests that are on their way from their worker, and at most half of a step.
-const ARRIVAL_MAX: Duration = Duration::from_millis(40);
+/// Maximum delay of a step for pending migrations. Also capped at half the previous step's
+/// duration.
+const MAX_MIGRATION_WAIT: Duration = Duration::from_millis(40);
 
-/// How long an engine that ends in order may write what is to outlive it.
-const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+/// Time allowed for flushing persistent state on graceful shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the thread tells its actor.
+/// An event from the engine thread to the worker actor.
 #[derive(Debug)]
-pub(crate) enum EngineNews {
+pub(crate) enum EngineLoopEvent {
     /// The engine has a KV pool that transports can access. Sent before the first `Ready`.
-    KvPool(Box<Place>),
-    /// The engine is built, or back, and takes requests.
+    KvPool(Box<KvPoolInfo>),
+    /// The engine has started or recovered and accepts requests.
     Ready(Box<Capabilities>),
-    /// The engine runs elsewhere and cannot be asked now.
-    Away(String),
-    /// The thread ends by itself, which it never should.
-    Ended(String),
+    /// The remote engine is unavailable.
+    Unavailable(String),
+    /// The thread failed or panicked.
+    Exited(String),
 }
 
-/// What the thread works with.
 pub(crate) struct EngineArgs {
     pub(crate) worker: WorkerId,
     pub(crate) incarnation: Incarnation,
     pub(crate) model: Arc<dyn LoadedModel>,
-    pub(crate) commands: Receiver<Command>,
-    pub(crate) cancels: Arc<Cancels>,
+    pub(crate) commands: Receiver<EngineCommand>,
+    pub(crate) cancels: Arc<CancelQueue>,
     pub(crate) load: watch::Sender<LoadReport>,
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) limits: Arc<OnceLock<EngineLimits>>,
-    /// Which tiers it has below its device.
-    pub(crate) tiers: TierOptions,
-    pub(crate) tiers_told: watch::Sender<Option<TierStats>>,
-    /// Which life of the engine it is.
+    pub(crate) tiers: OffloadOptions,
+    pub(crate) tier_stats_tx: watch::Sender<Option<OffloadStats>>,
+    /// Starts at 1 and increases with each worker restart.
     pub(crate) epoch: u64,
-    /// Its blocks are not told to routers.
-    pub(crate) silent: bool,
-    /// What is wrong with it on command.
+    pub(crate) kv_events_disabled: bool,
+    /// Fault injection for simulated engines.
     pub(crate) faults: Option<FaultSwitch>,
-    pub(crate) returns: Arc<Returns>,
-    pub(crate) arrivals: Arc<Arrivals>,
-    pub(crate) tell: Box<dyn Fn(EngineNews) + Send>,
+    pub(crate) release_queue: Arc<BlockReleaser>,
+    pub(crate) pending_migrations: Arc<PendingMigrations>,
+    pub(crate) notify: Box<dyn Fn(EngineLoopEvent) + Send>,
 }
 
 /// Builds the engine and steps it until `stop` is set. Reports a failure or panic to the actor.
@@ -125,130 +121,129 @@ pub(super) fn run(args: EngineArgs, stop: &AtomicBool) {
             format!("panic: {}", text.unwrap_or("no text"))
         }
     };
-    tracing::error!(%worker, reason, "the engine ended");
-    (args.tell)(EngineNews::Ended(reason));
+    tracing::error!(%worker, reason, "engine thread exited");
+    (args.notify)(EngineLoopEvent::Exited(reason));
 }
 
 struct EngineLoop<'a> {
     args: &'a EngineArgs,
     engine: Box<dyn Engine>,
-    ledger: Ledger<mpsc::Sender<Delivery>>,
-    publisher: Publisher,
-    meter: Meter,
-    lending: Lending,
-    departures: Departures,
-    /// Requests that came from elsewhere and have not said anything here: when they stopped there.
-    paused: HashMap<RequestKey, Instant>,
-    /// Requests taken.
+    requests: RequestTable<mpsc::Sender<RequestOutput>>,
+    publisher: KvEventPublisher,
+    load_metrics: LoadMetrics,
+    transfer_blocks: TransferBlocks,
+    outbound: OutboundMigrations,
+    /// When each migrated request stopped on its source. Removed at its first local output.
+    paused_at: HashMap<RequestKey, Instant>,
+    /// Total number of admitted requests.
     admitted: u64,
-    /// Whether the engine could be asked, as the actor was told.
-    told_available: Option<bool>,
+    /// The availability last reported to the actor.
+    reported_available: Option<bool>,
 }
 
 impl<'a> EngineLoop<'a> {
     fn new(args: &'a EngineArgs) -> Self {
-        let mut engine = args.model.engine();
+        let mut engine = args.model.create_engine();
         if let Some(switch) = &args.faults {
-            engine = Box::new(Faulty::new(engine, switch.clone()));
+            engine = Box::new(FaultyEngine::new(engine, switch.clone()));
         }
         if let Err(error) = engine.open_tiers(&args.tiers) {
-            tracing::error!(worker = %args.worker, %error, "the worker goes on without a disk tier");
+            tracing::error!(worker = %args.worker, %error, "failed to open disk tier; continuing without it");
         }
-        engine.wake_by(args.returns.waker());
+        engine.set_waker(args.release_queue.waker());
         let capabilities = engine.capabilities().clone();
-        let mut lends = false;
+        let mut serves_offloaded = false;
         if let Some(memory) = engine.memory() {
-            let (layout, shape, numbers) = (capabilities.layout_digest, args.model.layout(), args.model.numbers());
-            let place = Place { layout, shape, numbers, memory, lower: engine.tier_reader() };
-            lends = place.lower.is_some();
-            (args.tell)(EngineNews::KvPool(Box::new(place)));
+            let (layout_digest, kv_layout, numerics_digest) = (capabilities.layout_digest, args.model.layout(), args.model.numerics_digest());
+            let pool = KvPoolInfo { layout_digest, kv_layout, numerics_digest, memory, tier_reader: engine.tier_reader() };
+            serves_offloaded = pool.tier_reader.is_some();
+            (args.notify)(EngineLoopEvent::KvPool(Box::new(pool)));
         }
-        let publisher = Publisher::new(args.worker.clone(), args.incarnation, args.epoch, args.silent);
-        let meter = Meter::new(&args.worker, lends);
-        let (lending, departures) = (Lending::new(args.returns.clone()), Departures::new(args.returns.clone()));
-        let paused = HashMap::new();
-        let (ledger, admitted, told_available) = (Ledger::new(), 0, None);
-        Self { args, engine, ledger, publisher, meter, lending, departures, paused, admitted, told_available }
+        let publisher = KvEventPublisher::new(args.worker.clone(), args.incarnation, args.epoch, args.kv_events_disabled);
+        let load_metrics = LoadMetrics::new(&args.worker, serves_offloaded);
+        let (transfer_blocks, outbound) = (TransferBlocks::new(args.release_queue.clone()), OutboundMigrations::new(args.release_queue.clone()));
+        let paused_at = HashMap::new();
+        let (requests, admitted, reported_available) = (RequestTable::new(), 0, None);
+        Self { args, engine, requests, publisher, load_metrics, transfer_blocks, outbound, paused_at, admitted, reported_available }
     }
 
-    /// Tells the actor when the engine can be asked, and when it cannot any more.
-    fn tell_available(&mut self) {
-        let available = self.engine.available();
-        if self.told_available.replace(available.is_ok()) == Some(available.is_ok()) {
+    /// Notifies the actor when the engine's availability changes.
+    fn report_availability(&mut self) {
+        let available = self.engine.check_available();
+        if self.reported_available.replace(available.is_ok()) == Some(available.is_ok()) {
             return;
         }
-        (self.args.tell)(match available {
+        (self.args.notify)(match available {
             Ok(()) => {
                 let capabilities = self.engine.capabilities().clone();
                 self.args.limits.get_or_init(|| capabilities.limits.clone());
-                EngineNews::Ready(Box::new(capabilities))
+                EngineLoopEvent::Ready(Box::new(capabilities))
             }
-            Err(why) => EngineNews::Away(why),
+            Err(reason) => EngineLoopEvent::Unavailable(reason),
         });
     }
 
     fn run(mut self, stop: &AtomicBool) -> Result<(), String> {
         self.args.watchdog.heartbeat.attach_to_current_thread();
-        // A restarted engine must complete a step first, so that one that hangs again never becomes routable.
+        // A restarted engine must complete a step first, so that one that hangs again never becomes
+        // routable.
         if self.args.epoch == 1 {
-            self.tell_available();
+            self.report_availability();
         }
-        self.turn(stop)?;
-        self.engine.close(CLOSE_WITHIN);
+        self.step_until_stopped(stop)?;
+        self.engine.close(CLOSE_TIMEOUT);
         Ok(())
     }
 
-    /// Steps until it is told to end.
-    fn turn(&mut self, stop: &AtomicBool) -> Result<(), String> {
-        let (mut ended, mut step) = (Instant::now(), Duration::ZERO);
+    fn step_until_stopped(&mut self, stop: &AtomicBool) -> Result<(), String> {
+        let (mut step_end, mut step_time) = (Instant::now(), Duration::ZERO);
         loop {
-            if !self.take_commands(stop) {
+            if !self.drain_commands(stop) {
                 return Ok(());
             }
-            // Whoever leaves goes before the next step.
-            self.departures.serve(&mut *self.engine, &mut self.ledger, ended);
-            self.await_arrivals(step, stop);
-            let began = Instant::now();
+            // Cutover must happen between steps.
+            self.outbound.advance(&mut *self.engine, &mut self.requests, step_end);
+            self.wait_for_migrations(step_time, stop);
+            let step_start = Instant::now();
             let output = self.engine.step().map_err(|error| error.to_string())?;
-            let StepOutput { deltas, events, takes, idle, measured } = output;
-            self.tell_available();
+            let StepOutput { deltas, events, simulated_time, idle, measurements } = output;
+            self.report_availability();
             self.publisher.publish(events);
             if !idle {
-                self.publisher.stir();
+                self.publisher.mark_dirty();
             }
-            self.tell_digests();
-            self.wait_until(began + takes, stop);
-            ended = Instant::now();
+            self.publish_digests_if_due();
+            self.wait_until(step_start + simulated_time, stop);
+            step_end = Instant::now();
             for delta in deltas {
-                self.deliver(delta, began);
+                self.deliver(delta, step_start);
             }
-            self.lend();
-            let took = if takes.is_zero() { began.elapsed() } else { takes };
-            let own = measured.is_none() && !idle;
-            measured.iter().flatten().for_each(|step| self.meter.learn(step));
-            step = if idle { Duration::ZERO } else { took };
+            self.pin_ready_blocks();
+            let elapsed = if simulated_time.is_zero() { step_start.elapsed() } else { simulated_time };
+            let timed_locally = measurements.is_none() && !idle;
+            measurements.iter().flatten().for_each(|step| self.load_metrics.observe_remote_step(step));
+            step_time = if idle { Duration::ZERO } else { elapsed };
             if let Some(stats) = self.engine.tier_stats() {
-                self.meter.observe_tiers(&stats);
-                self.args.tiers_told.send_replace(Some(stats));
+                self.load_metrics.observe_tiers(&stats);
+                self.args.tier_stats_tx.send_replace(Some(stats));
             }
-            self.meter.observe(&self.args.load, self.engine.load(), self.admitted, own.then_some(took));
+            self.load_metrics.observe(&self.args.load, self.engine.load(), self.admitted, timed_locally.then_some(elapsed));
             if idle && !self.wait_for_command() {
                 return Ok(());
             }
         }
     }
 
-    /// Tells what the engine holds, when it is time.
-    fn tell_digests(&mut self) {
+    fn publish_digests_if_due(&mut self) {
         let now = Instant::now();
-        if self.publisher.digests_due(now) == Some(Duration::ZERO) {
+        if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
             self.publisher.publish(self.engine.take_events());
-            self.publisher.tell_digests(&self.engine.inventory(), &self.engine.tier_inventory(), now);
+            self.publisher.publish_digests(&self.engine.inventory(), &self.engine.tier_inventory(), now);
         }
     }
 
-    /// Applies all that waits. False when the thread is to end.
-    fn take_commands(&mut self, stop: &AtomicBool) -> bool {
+    /// Applies all queued commands. Returns `false` if the thread should stop.
+    fn drain_commands(&mut self, stop: &AtomicBool) -> bool {
         loop {
             report_progress();
             if stop.load(Ordering::Acquire) {
@@ -263,12 +258,12 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    /// Nothing to compute: waits. False when nobody can send commands any more.
+    /// Blocks while the engine is idle. Returns `false` if the command channel has closed.
     fn wait_for_command(&mut self) -> bool {
-        let command = if self.ledger.len() > 0 {
-            self.args.commands.recv_timeout(RECHECK)
-        } else if let Some(due) = self.publisher.digests_due(Instant::now()) {
-            self.args.commands.recv_timeout(due)
+        let command = if self.requests.len() > 0 {
+            self.args.commands.recv_timeout(IDLE_POLL_INTERVAL)
+        } else if let Some(delay) = self.publisher.time_until_digests(Instant::now()) {
+            self.args.commands.recv_timeout(delay)
         } else {
             self.args.commands.recv().map_err(|_| RecvTimeoutError::Disconnected)
         };
@@ -280,29 +275,29 @@ impl<'a> EngineLoop<'a> {
         true
     }
 
-    /// Running requests have left their worker and are a moment away: one that misses the next step waits for all of it.
-    fn await_arrivals(&mut self, step: Duration, stop: &AtomicBool) {
-        let arrivals = &self.args.arrivals;
-        let patience = if step.is_zero() { ARRIVAL_MAX } else { ARRIVAL_MAX.min(step / 2) };
-        while let Some(until) = arrivals.until(patience) {
-            let left = until.saturating_duration_since(Instant::now());
-            match self.args.commands.recv_timeout(left) {
+    /// Briefly waits for migrations in cutover, which would otherwise stay paused for a whole step.
+    fn wait_for_migrations(&mut self, step_time: Duration, stop: &AtomicBool) {
+        let pending_migrations = &self.args.pending_migrations;
+        let timeout = if step_time.is_zero() { MAX_MIGRATION_WAIT } else { MAX_MIGRATION_WAIT.min(step_time / 2) };
+        while let Some(deadline) = pending_migrations.deadline(timeout) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.args.commands.recv_timeout(remaining) {
                 Ok(command) if !stop.load(Ordering::Acquire) => self.apply(command),
-                _ => return arrivals.lapse(),
+                _ => return pending_migrations.clear_deadline(),
             }
             self.apply_cancels();
         }
     }
 
-    /// Lets the time pass that a simulated step takes, with commands applied meanwhile.
-    fn wait_until(&mut self, due: Instant, stop: &AtomicBool) {
+    /// Waits out a simulated step while applying commands.
+    fn wait_until(&mut self, deadline: Instant, stop: &AtomicBool) {
         loop {
-            let left = due.saturating_duration_since(Instant::now());
-            if left.is_zero() || stop.load(Ordering::Acquire) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() || stop.load(Ordering::Acquire) {
                 return;
             }
             report_progress();
-            match self.args.commands.recv_timeout(left) {
+            match self.args.commands.recv_timeout(remaining) {
                 Ok(command) => self.apply(command),
                 Err(_) => return,
             }
@@ -310,169 +305,166 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    fn apply(&mut self, command: Command) {
+    fn apply(&mut self, command: EngineCommand) {
         match command {
-            Command::Submit(submission) => self.submit(*submission),
-            Command::Subscribe(wants, reply) => {
-                let queue = self.publisher.resume(wants).or_else(|| {
-                    let (device, below) = (self.engine.inventory(), self.engine.tier_inventory());
-                    self.publisher.subscribe(&device, &below, wants)
+            EngineCommand::Submit(submission) => self.submit(*submission),
+            EngineCommand::Subscribe(options, reply) => {
+                let queue = self.publisher.resume(options).or_else(|| {
+                    let (device, offloaded) = (self.engine.inventory(), self.engine.tier_inventory());
+                    self.publisher.subscribe(&device, &offloaded, options)
                 });
-                // A subscriber that has gone leaves a closed queue, which the next batch removes.
+                // If the subscriber has disconnected, the next batch removes its queue.
                 reply.send(queue).ok();
             }
-            Command::Buckets(to, ask) => {
+            EngineCommand::ResyncBuckets(subscriber, request) => {
                 self.publisher.publish(self.engine.take_events());
-                let (device, below) = (self.engine.inventory(), self.engine.tier_inventory());
-                self.publisher.tell_buckets(to, ask, &device, &below);
+                let (device, offloaded) = (self.engine.inventory(), self.engine.tier_inventory());
+                self.publisher.send_buckets(subscriber, request, &device, &offloaded);
             }
-            Command::Lend(watch) => {
-                self.lending.watch(*watch);
-                self.lend();
+            EngineCommand::PinPrefix(watch) => {
+                self.transfer_blocks.watch(*watch);
+                self.pin_ready_blocks();
             }
-            Command::Room(ask) => self.lending.room(&mut *self.engine, *ask),
-            Command::Arrived(mut arrived) => {
-                self.lending.adopt(&mut *self.engine, &mut arrived);
+            EngineCommand::ReserveBlocks(request) => self.transfer_blocks.reserve(&mut *self.engine, *request),
+            EngineCommand::ImportBlocks(mut import) => {
+                self.transfer_blocks.import_blocks(&mut *self.engine, &mut import);
                 self.publisher.publish(self.engine.take_events());
-                if let Some(submission) = arrived.then {
+                if let Some(submission) = import.submission {
                     self.submit(*submission);
                 }
             }
-            Command::Leave(leaving) => self.departures.begin(*leaving),
-            Command::TakeOver(taken) => self.take_over(*taken),
-            Command::Wake => {}
+            EngineCommand::MigrateOut(migration) => self.outbound.add(*migration),
+            EngineCommand::MigrateIn(migration) => self.migrate_in(*migration),
+            EngineCommand::Wake => {}
         }
     }
 
-    fn lend(&mut self) {
-        let ledger = &self.ledger;
-        self.lending.serve(&mut *self.engine, |key| ledger.outbox(key).is_some());
+    fn pin_ready_blocks(&mut self) {
+        let requests = &self.requests;
+        self.transfer_blocks.pin_ready_blocks(&mut *self.engine, |key| requests.outbox(key).is_some());
     }
 
     fn apply_cancels(&mut self) {
-        self.lending.collect(&mut *self.engine);
+        self.transfer_blocks.release_queued(&mut *self.engine);
         for key in self.args.cancels.take() {
-            self.give_up(key, None);
+            self.abort_request(key, None);
         }
     }
 
-    /// All choices or none.
+    /// Admits either all choices of a request or none.
     fn submit(&mut self, submission: Submission) {
         let key = submission.key;
-        let choices = submission.answers.iter().map(|answer| answer.choice);
-        let ids = self.ledger.admit(key, choices, submission.outbox.clone());
-        let refused = ids.into_iter().zip(&submission.answers).find_map(|(id, answer)| {
-            let request = sequence(&submission, id, answer);
+        let choices = submission.choices.iter().map(|input| input.choice);
+        let ids = self.requests.insert(key, choices, submission.outbox.clone());
+        let rejection = ids.into_iter().zip(&submission.choices).find_map(|(id, input)| {
+            let request = build_sequence_request(&submission, id, input);
             self.engine.submit(request).err()
         });
-        self.conclude(submission, refused);
+        self.finish_admission(submission, rejection);
     }
 
-    /// Says what became of a submission.
-    fn conclude(&mut self, submission: Submission, refused: Option<SubmitError>) {
+    /// Reports the admission result. Aborts the request if it was rejected or its caller was
+    /// canceled.
+    fn finish_admission(&mut self, submission: Submission, rejection: Option<SubmitError>) {
         let key = submission.key;
-        if let Some(error) = refused {
-            self.give_up(key, None);
-            // An asker that has gone needs no reason.
-            submission.verdict.send(Err(error)).ok();
+        if let Some(error) = rejection {
+            self.abort_request(key, None);
+            submission.admission.send(Err(error)).ok();
         } else {
             self.admitted += 1;
-            if submission.verdict.send(Ok(self.admitted)).is_err() {
-                self.give_up(key, None);
+            if submission.admission.send(Ok(self.admitted)).is_err() {
+                self.abort_request(key, None);
             }
         }
     }
 
-    /// Goes on with a request that was handed over elsewhere.
-    fn take_over(&mut self, taken: TakenOver) {
-        let TakenOver { submission, luggage, paused, coming } = taken;
-        drop(coming);
-        self.paused.extend(paused.map(|paused| (submission.key, paused)));
-        let choices = submission.answers.iter().map(|answer| answer.choice);
-        let ids = self.ledger.admit(submission.key, choices, submission.outbox.clone());
-        let mut refused = (ids.len() != luggage.len() || ids.is_empty()).then_some(SubmitError::Empty);
-        for ((id, answer), Luggage { here, ready, computed }) in ids.into_iter().zip(&submission.answers).zip(luggage) {
-            if refused.is_some() {
-                // Dropping its blocks gives them back.
+    /// Resumes a request migrated from another worker.
+    fn migrate_in(&mut self, migration: InboundMigration) {
+        let InboundMigration { submission, migrated_blocks, paused_at, pending } = migration;
+        drop(pending);
+        self.paused_at.extend(paused_at.map(|paused_at| (submission.key, paused_at)));
+        let choices = submission.choices.iter().map(|input| input.choice);
+        let ids = self.requests.insert(submission.key, choices, submission.outbox.clone());
+        let mut rejection = (ids.len() != migrated_blocks.len() || ids.is_empty()).then_some(SubmitError::EmptyPrompt);
+        for ((id, input), MigratedBlocks { cached, received, num_computed_tokens }) in ids.into_iter().zip(&submission.choices).zip(migrated_blocks) {
+            if rejection.is_some() {
+                // The remaining guards release their blocks on drop.
                 break;
             }
-            let came = ready.map(Blocks::take).unwrap_or_default();
-            let carried = Carried { here: here.take(), came, computed };
-            refused = self.engine.take_over(sequence(&submission, id, answer), carried).err();
+            let received_slots = received.map(BlockGuard::into_slots).unwrap_or_default();
+            let blocks = IncomingBlocks { local: cached.into_slots(), received: received_slots, num_computed_tokens };
+            rejection = self.engine.migrate_in(build_sequence_request(&submission, id, input), blocks).err();
         }
         self.publisher.publish(self.engine.take_events());
-        self.conclude(submission, refused);
+        self.finish_admission(submission, rejection);
     }
 
-    /// Passes on what a step brought that began then.
-    fn deliver(&mut self, delta: SequenceDelta, began: Instant) {
+    /// Sends a sequence's step output to its response stream.
+    fn deliver(&mut self, delta: SequenceDelta, step_start: Instant) {
         let id = delta.id;
-        match self.ledger.apply(delta) {
-            Applied::Unknown => {}
-            Applied::Frame { key, frame, last } => {
-                if let Some(paused) = self.paused.remove(&key) {
-                    self.meter.observe_move(began.saturating_duration_since(paused));
+        match self.requests.apply(delta) {
+            DeltaOutcome::Unknown => {}
+            DeltaOutcome::Frame { key, frame, last } => {
+                if let Some(paused_at) = self.paused_at.remove(&key) {
+                    self.load_metrics.observe_migration_pause(step_start.saturating_duration_since(paused_at));
                 }
-                let sent = |outbox: &mpsc::Sender<Delivery>| outbox.try_send(Delivery::Frame(frame)).is_ok();
-                if !self.ledger.outbox(key).is_some_and(sent) {
-                    self.give_up(key, None);
-                } else if last && let Some((outbox, _)) = self.ledger.remove(key) {
-                    // A client that left with its last token misses nothing.
-                    outbox.try_send(Delivery::End).ok();
+                let try_send = |outbox: &mpsc::Sender<RequestOutput>| outbox.try_send(RequestOutput::Frame(frame)).is_ok();
+                if !self.requests.outbox(key).is_some_and(try_send) {
+                    self.abort_request(key, None);
+                } else if last && let Some((outbox, _)) = self.requests.remove(key) {
+                    outbox.try_send(RequestOutput::End).ok();
                 }
             }
-            Applied::Failed { key } => {
-                let fault = self.engine.fault(id).map_or_else(unsaid, |fault| told(&fault));
-                self.give_up(key, Some(fault));
+            DeltaOutcome::Failed { key } => {
+                let error = self.engine.take_error(id).map_or_else(unknown_engine_error, |error| to_rpc_error(&error));
+                self.abort_request(key, Some(error));
             }
         }
     }
 
-    /// Ends a request early: its sequences are cancelled, its blocks given back.
-    fn give_up(&mut self, key: RequestKey, fault: Option<Fault>) {
-        self.paused.remove(&key);
-        let Some((outbox, live)) = self.ledger.remove(key) else { return };
-        for id in live {
-            // False for a sequence the engine refused or ended already.
+    /// Cancels a request's sequences, which releases their blocks, and sends `error` to the client.
+    fn abort_request(&mut self, key: RequestKey, error: Option<RpcError>) {
+        self.paused_at.remove(&key);
+        let Some((outbox, unfinished)) = self.requests.remove(key) else { return };
+        for id in unfinished {
+            // No effect if the sequence was rejected or has finished.
             self.engine.cancel(id);
         }
-        if let Some(fault) = fault {
-            // Nobody to tell when the stream is gone.
-            outbox.try_send(Delivery::Fail(fault)).ok();
+        if let Some(error) = error {
+            outbox.try_send(RequestOutput::Fail(error)).ok();
         }
-        self.meter.observe(&self.args.load, self.engine.load(), self.admitted, None);
+        self.load_metrics.observe(&self.args.load, self.engine.load(), self.admitted, None);
     }
 }
 
-/// What the client is told of a sequence that failed.
-fn told(fault: &SequenceFault) -> Fault {
-    let kind = match fault {
-        SequenceFault::Gone(_) => FaultKind::Unavailable,
-        SequenceFault::Busy(_) => FaultKind::Overloaded,
-        SequenceFault::Refused(_) => FaultKind::Invalid,
+fn to_rpc_error(error: &SequenceError) -> RpcError {
+    let kind = match error {
+        SequenceError::Unavailable(_) => RpcErrorKind::Unavailable,
+        SequenceError::Busy(_) => RpcErrorKind::Overloaded,
+        SequenceError::Rejected(_) => RpcErrorKind::Invalid,
     };
-    Fault::new(kind, fault.to_string())
+    RpcError::new(kind, error.to_string())
 }
 
-fn unsaid() -> Fault {
-    Fault::new(FaultKind::Internal, "the engine failed on this request")
+fn unknown_engine_error() -> RpcError {
+    RpcError::new(RpcErrorKind::Internal, "the engine failed on this request")
 }
 
-/// One answer of a request, which samples with its own seed and has what is left of the budget.
-fn sequence(submission: &Submission, id: SequenceId, answer: &AnswerStart) -> SequenceRequest {
+/// Builds the sequence for one choice, with its own seed and its remaining token budget.
+fn build_sequence_request(submission: &Submission, id: SequenceId, input: &ChoiceInput) -> SequenceRequest {
     let mut sampling = submission.sampling.clone();
-    sampling.seed = sampling.seed.wrapping_add(u64::from(answer.choice));
+    sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
     let mut stop = submission.stop.clone();
-    stop.tokens_max = stop.tokens_max.saturating_sub(answer.answered).max(1);
+    stop.max_tokens = stop.max_tokens.saturating_sub(input.num_output_tokens).max(1);
     SequenceRequest {
         id,
-        prompt: answer.tokens.clone(),
-        answered: answer.answered,
+        prompt: input.tokens.clone(),
+        resumed_tokens: input.num_output_tokens,
         hash_seed: submission.hash_seed,
         sampling,
         stop,
         logprobs: submission.logprobs,
         priority: submission.priority,
-        guide: submission.guide.clone(),
+        structured_output: submission.structured_output.clone(),
     }
 }

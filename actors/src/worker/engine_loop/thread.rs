@@ -13,9 +13,9 @@ use starling_engine::stall::CHECK_INTERVAL;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 
-use crate::engine_handle::command::Command;
+use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::watchdog::Watchdog;
-use crate::worker::context::ENGINES_MAX;
+use crate::worker::context::MAX_ENGINES;
 use super::EngineArgs;
 use super::run;
 
@@ -26,7 +26,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub(crate) struct EngineThread {
     stop: Arc<AtomicBool>,
-    wake: SyncSender<Command>,
+    wake: SyncSender<EngineCommand>,
     watchdog: Arc<Watchdog>,
     /// Disconnects when the thread exits.
     exited: Receiver<()>,
@@ -34,7 +34,7 @@ pub(crate) struct EngineThread {
 
 impl EngineThread {
     /// Starts the thread, named `engine-N`. The engine is built once one of `slots` is free.
-    pub(crate) fn start(args: EngineArgs, wake: SyncSender<Command>, slots: Arc<Semaphore>) -> std::io::Result<Self> {
+    pub(crate) fn start(args: EngineArgs, wake: SyncSender<EngineCommand>, slots: Arc<Semaphore>) -> std::io::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let (running, exited) = sync_channel(0);
         let handle = Self { stop: stop.clone(), wake, watchdog: args.watchdog.clone(), exited };
@@ -50,7 +50,7 @@ impl EngineThread {
 /// Waits for a free engine slot. Returns `None` if the worker stops first.
 fn acquire_slot(args: &EngineArgs, slots: &Arc<Semaphore>, stop: &AtomicBool) -> Option<OwnedSemaphorePermit> {
     if slots.available_permits() == 0 {
-        tracing::error!(worker = %args.worker, "{ENGINES_MAX} engine threads are hung; restart the process");
+        tracing::error!(worker = %args.worker, "{MAX_ENGINES} engine threads are hung; restart the process");
     }
     while !stop.load(Ordering::Acquire) {
         if let Ok(slot) = slots.clone().try_acquire_owned() {
@@ -66,7 +66,7 @@ impl Drop for EngineThread {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
         // A full channel also wakes the thread; a closed one means the thread has exited.
-        self.wake.try_send(Command::Wake).ok();
+        self.wake.try_send(EngineCommand::Wake).ok();
         if self.watchdog.is_stalled() || self.exited.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("abandoning an unresponsive engine thread; its memory is released when the thread exits");
         }

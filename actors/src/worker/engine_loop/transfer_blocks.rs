@@ -4,79 +4,78 @@ use std::sync::Arc;
 
 use starling_engine::Engine;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::blocks::Returns;
-use crate::engine_handle::command::Arrived;
-use crate::engine_handle::command::Lent;
-use crate::engine_handle::command::Room;
-use crate::engine_handle::command::RoomAsk;
-use crate::engine_handle::command::Watch;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::blocks::BlockReleaser;
+use crate::engine_handle::command::BlockImport;
+use crate::engine_handle::command::PinnedBlocks;
+use crate::engine_handle::command::BlockReservation;
+use crate::engine_handle::command::ReserveRequest;
+use crate::engine_handle::command::PrefixWatch;
 use crate::engine_handle::request::RequestKey;
 
-/// The chains that are being lent; owned by the engine thread.
+/// Tracks the prefixes being pinned for transfer.
 #[derive(Debug)]
-pub(crate) struct Lending {
-    returns: Arc<Returns>,
-    watches: Vec<Watch>,
+pub(crate) struct TransferBlocks {
+    release_queue: Arc<BlockReleaser>,
+    watches: Vec<PrefixWatch>,
 }
 
-impl Lending {
-    pub(crate) fn new(returns: Arc<Returns>) -> Self {
-        Self { returns, watches: Vec::new() }
+impl TransferBlocks {
+    pub(crate) fn new(release_queue: Arc<BlockReleaser>) -> Self {
+        Self { release_queue, watches: Vec::new() }
     }
 
-    /// Takes returned blocks back.
-    pub(crate) fn collect(&self, engine: &mut dyn Engine) {
-        let given = self.returns.take();
-        if !given.is_empty() {
-            engine.give_back(&given);
+    /// Returns released blocks to the engine's pool.
+    pub(crate) fn release_queued(&self, engine: &mut dyn Engine) {
+        let released = self.release_queue.take();
+        if !released.is_empty() {
+            engine.release_blocks(&released);
         }
     }
 
-    /// Begins to lend a chain.
-    pub(crate) fn watch(&mut self, watch: Watch) {
+    pub(crate) fn watch(&mut self, watch: PrefixWatch) {
         self.watches.push(watch);
     }
 
-    /// Lends what became ready. `live` says whether a request still computes.
-    pub(crate) fn serve(&mut self, engine: &mut dyn Engine, live: impl Fn(RequestKey) -> bool) {
-        let returns = &self.returns;
+    /// Pins newly available blocks of each watched prefix.
+    pub(crate) fn pin_ready_blocks(&mut self, engine: &mut dyn Engine, is_running: impl Fn(RequestKey) -> bool) {
+        let release_queue = &self.release_queue;
         self.watches.retain_mut(|watch| {
-            if watch.lent.is_closed() {
+            if watch.pinned_tx.is_closed() {
                 return false;
             }
-            let slots = engine.lend(&watch.hashes, &watch.tokens, watch.count);
-            watch.count += slots.len();
-            let sealed = watch.count == watch.hashes.len() || !watch.work.is_some_and(&live);
-            if slots.is_empty() && !sealed {
+            let slots = engine.pin_prefix(&watch.hashes, &watch.tokens, watch.num_pinned);
+            watch.num_pinned += slots.len();
+            let is_last = watch.num_pinned == watch.hashes.len() || !watch.prefill.is_some_and(&is_running);
+            if slots.is_empty() && !is_last {
                 return true;
             }
-            // It has room for a message a block; one that is closed gives the pins back.
-            watch.lent.try_send(Lent { pins: Blocks::new(slots, returns), sealed }).is_ok() && !sealed
+            // The channel cannot be full. If it is closed, the dropped guard unpins the blocks.
+            watch.pinned_tx.try_send(PinnedBlocks { pins: BlockGuard::new(slots, release_queue), is_last }).is_ok() && !is_last
         });
     }
 
-    /// Pins the beginning of a chain that is here and reserves room for the rest of it.
-    pub(crate) fn room(&self, engine: &mut dyn Engine, ask: RoomAsk) {
-        let here = Blocks::new(engine.lend(&ask.hashes, &ask.tokens, 0), &self.returns);
-        let lacking = ask.hashes.len() - here.slots().len();
-        let room = engine.reserve(lacking + ask.extra).map(|slots| Blocks::new(slots, &self.returns));
-        // An asker that has gone gives both back.
-        ask.reply.send(room.map(|room| Room { here, room })).ok();
+    /// Pins the cached part of a prefix and reserves blocks for the rest.
+    pub(crate) fn reserve(&self, engine: &mut dyn Engine, request: ReserveRequest) {
+        let cached = BlockGuard::new(engine.pin_prefix(&request.hashes, &request.tokens, 0), &self.release_queue);
+        let missing = request.hashes.len() - cached.slots().len();
+        let reserved = engine.reserve(missing + request.extra).map(|slots| BlockGuard::new(slots, &self.release_queue));
+        // If the caller was canceled, the dropped guards release the blocks.
+        request.reply.send(reserved.map(|reserved| BlockReservation { cached, reserved })).ok();
     }
 
-    /// Makes blocks that came known.
-    pub(crate) fn adopt(&self, engine: &mut dyn Engine, arrived: &mut Arrived) {
-        if let Some(ready) = arrived.ready.take() {
-            let slots = ready.take();
-            // One that is filled in part is of no use without the rest of its request.
-            let full = arrived.tokens.len() / (engine.capabilities().card.block_tokens as usize).max(1);
-            let (whole, part) = slots.split_at(slots.len().min(full.saturating_sub(arrived.first)));
-            engine.adopt(arrived.seed, &arrived.tokens, arrived.first, whole);
-            engine.give_back(part);
+    /// Adds received blocks to the prefix cache.
+    pub(crate) fn import_blocks(&self, engine: &mut dyn Engine, import: &mut BlockImport) {
+        if let Some(received) = import.received.take() {
+            let slots = received.into_slots();
+            // A partial block cannot be cached.
+            let num_full = import.tokens.len() / (engine.capabilities().card.block_size as usize).max(1);
+            let (full_slots, partial_slots) = slots.split_at(slots.len().min(num_full.saturating_sub(import.first_block)));
+            engine.commit_blocks(import.seed, &import.tokens, import.first_block, full_slots);
+            engine.release_blocks(partial_slots);
         }
-        if let Some(here) = arrived.here.take() {
-            engine.give_back(&here.take());
+        if let Some(cached) = import.cached.take() {
+            engine.release_blocks(&cached.into_slots());
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The generate endpoint: validates and admits requests. Refusals are typed and come before any accept.
+//! The generate endpoint: validates and admits requests.
 //!
-//! Called by links and local opens, on the runtime. Registered once per worker for the life of the node; the seat
-//! leads to the worker's present life. Bounds: the command channel; the engine's queue says the last word.
+//! The handler stays registered across worker restarts. The command channel and the engine's
+//! waiting queue bound admission.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,16 +12,16 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_engine::SubmitError;
 use starling_engine::CacheIsolation;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_metrics::Metric;
-use starling_protocol::generate::Accepted;
+use starling_protocol::generate::AdmissionAck;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::generate::WorkerRequest;
 use tokio::sync::mpsc;
@@ -29,62 +29,61 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio::time::timeout;
 
-use crate::engine_handle::command::Command;
+use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::handle::Port;
-use crate::engine_handle::request::AnswerStart;
-use crate::engine_handle::request::Delivery;
+use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::request::ChoiceInput;
+use crate::engine_handle::request::RequestOutput;
 use crate::engine_handle::request::RequestKey;
 use crate::engine_handle::request::Submission;
 use crate::worker::context::InFlightGuard;
-use crate::worker::context::WorkerShared;
-use crate::worker::disagg::remote_prefill::Sourced;
+use crate::worker::context::WorkerContext;
+use crate::worker::disagg::remote_prefill::RemoteKvRequest;
 use crate::worker::disagg::remote_prefill;
 use crate::worker::errors::draining;
 use crate::worker::errors::invalid;
 use crate::worker::errors::overloaded;
-use crate::worker::errors::refusal;
+use crate::worker::errors::admission_error;
 use crate::worker::errors::restarting;
-use crate::worker::migration::inbound::Arriving;
+use crate::worker::migration::inbound::MigratingRequest;
 use crate::worker::migration::inbound;
-use crate::worker::structured_output::prepare;
+use crate::worker::structured_output::compile_grammar;
 use super::response_stream::RequestStream;
-use super::response_stream::TypedEnd;
-use super::response_stream::Wish;
-use super::response_stream::forward;
+use super::response_stream::StreamTxGuard;
+use super::response_stream::MigrationTrigger;
+use super::response_stream::forward_outputs;
 
-/// Most answers of one request.
-const CHOICES_MAX: u32 = 16;
+const MAX_CHOICES: u32 = 16;
 
 /// How long admission waits for the current engine step to end; below the client's accept timeout.
-const ADMISSION_WAIT: Duration = Duration::from_secs(5);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes requests.
-pub(crate) struct GenerateDoor(pub(crate) Arc<WorkerShared>);
+pub(crate) struct GenerateHandler(pub(crate) Arc<WorkerContext>);
 
-impl StreamHandler for GenerateDoor {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+impl StreamHandler for GenerateHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let shared = self.0.clone();
         async move {
-            let Incoming { context, body, acceptor, .. } = incoming;
+            let IncomingStream { context, body, acceptor, .. } = incoming;
             match admit(&shared, &context, &body).await {
-                Err(fault) => {
-                    let reason = fault.kind.label();
+                Err(error) => {
+                    let reason = error.kind.label();
                     metrics::counter!(Metric::WorkerRejected.name(), "reason" => reason).increment(1);
-                    acceptor.reject(fault);
+                    acceptor.reject(error);
                 }
-                Ok(Admitted { outbox, cancel, in_flight, reply, may_move }) => {
-                    // An opener that has gone drops the guards here, which cancels the sequences.
+                Ok(AdmittedRequest { outbox, cancel, in_flight, reply, allow_migration }) => {
+                    // If the client has disconnected, dropping the guards cancels the request.
                     let Some((tx, rx)) = acceptor.accept(reply) else { return };
                     let deadline = Instant::now().checked_add(context.time_left);
-                    let tasks = cancel.port.tasks.clone();
-                    let leave = may_move.then(|| {
-                        (Wish::of(&shared), cancel.port.lives.enter(context.request, context.attempt, cancel.key))
+                    let tasks = cancel.engine.tasks.clone();
+                    let migration = allow_migration.then(|| {
+                        (MigrationTrigger::new(&shared), cancel.engine.active_requests.register(context.request, context.attempt, cancel.key))
                     });
-                    let tx = TypedEnd::new(tx);
-                    let stream = RequestStream { outbox, tx, rx, cancel, in_flight, deadline, leave };
-                    // Refused when the worker died just now: the guards cancel and end the stream with its fault.
-                    tasks.spawn(forward(stream));
+                    let tx = StreamTxGuard::new(tx);
+                    let stream = RequestStream { outbox, tx, rx, cancel, in_flight, deadline, migration };
+                    // If the worker has stopped, the dropped guards cancel the request and fail the
+                    // stream.
+                    tasks.spawn(forward_outputs(stream));
                 }
             }
         }
@@ -92,181 +91,183 @@ impl StreamHandler for GenerateDoor {
     }
 }
 
-struct Admitted {
-    outbox: mpsc::Receiver<Delivery>,
+struct AdmittedRequest {
+    outbox: mpsc::Receiver<RequestOutput>,
     cancel: CancelGuard,
     in_flight: InFlightGuard,
     reply: Bytes,
-    may_move: bool,
+    allow_migration: bool,
 }
 
-async fn admit(shared: &Arc<WorkerShared>, context: &Context, body: &[u8]) -> Result<Admitted, Fault> {
+async fn admit(shared: &Arc<WorkerContext>, context: &Context, body: &[u8]) -> Result<AdmittedRequest, RpcError> {
     let request: WorkerRequest = rmp_serde::from_slice(body)
-        .map_err(|error| Fault::new(FaultKind::Invalid, format!("the request cannot be read: {error}")))?;
-    let port = check(shared, &request)?;
+        .map_err(|error| RpcError::new(RpcErrorKind::Invalid, format!("failed to decode generate request: {error}")))?;
+    let engine = validate_request(shared, &request)?;
     if request.spec.cache_salt.is_some() {
-        check_cache_isolation(&shared.engine, shared.model.cache_isolation(), &context.tenant)?;
+        check_cache_isolation(&shared.engine_name, shared.model.cache_isolation(), &context.tenant)?;
     }
-    prepare(shared, request.spec.guide.as_ref()).await?;
+    compile_grammar(shared, request.spec.structured_output.as_ref()).await?;
     let in_flight = InFlightGuard::new(shared);
-    // Counted first, then looked at again: a drain that begins between the two sees the count or is seen here.
+    // Recheck after incrementing: a concurrent drain either sees the count or is detected here.
     if shared.draining.load(Ordering::SeqCst) {
         return Err(draining(shared));
     }
-    let key = port.key();
-    let (sender, outbox) = mpsc::channel(outbox_frames(shared, &request.spec));
-    let cancel = CancelGuard { port: port.clone(), key, ended: false };
+    let key = engine.allocate_key();
+    let (sender, outbox) = mpsc::channel(outbox_capacity(shared, &request.spec));
+    let cancel = CancelGuard { engine: engine.clone(), key, finished: false };
     let seed = request.spec.hash_seed(shared.model.card().hash_seed);
-    let may_move = request.may_move && shared.connector(&port).is_some();
-    let spec = match begin(shared, &port, context, request, seed, key, &sender)? {
-        Begin::Here(spec) => *spec,
-        Begin::Apart(task) => {
-            // Its number is not known before the engine has it: the router counts it until it should have been reported.
-            let reply = accepted(shared, 0)?;
-            if !port.tasks.spawn(task) {
+    let allow_migration = request.supports_migration && shared.connector(&engine).is_some();
+    let spec = match select_start_mode(shared, &engine, context, request, seed, key, &sender)? {
+        StartMode::Local(spec) => *spec,
+        StartMode::AfterTransfer(task) => {
+            // There is no admission number yet, so the router counts the request until a load
+            // report is due to include it.
+            let reply = encode_accepted(shared, 0)?;
+            if !engine.tasks.spawn(task) {
                 return Err(restarting());
             }
-            return Ok(Admitted { outbox, cancel, in_flight, reply, may_move });
+            return Ok(AdmittedRequest { outbox, cancel, in_flight, reply, allow_migration });
         }
     };
-    let (verdict, mut answer) = oneshot::channel();
+    let (admission, mut admission_rx) = oneshot::channel();
     let submission = Submission {
         key,
         hash_seed: seed,
-        answers: answers(&spec),
+        choices: choice_inputs(&spec),
         sampling: spec.sampling,
         stop: spec.stop,
         logprobs: spec.logprobs,
-        guide: spec.guide,
+        structured_output: spec.structured_output,
         priority: context.priority,
         outbox: sender.clone(),
-        verdict,
+        admission,
     };
-    port.commands.try_send(Command::Submit(Box::new(submission))).map_err(|error| match error {
-        TrySendError::Full(_) => overloaded("too many requests arrive at once"),
+    engine.commands.try_send(EngineCommand::Submit(Box::new(submission))).map_err(|error| match error {
+        TrySendError::Full(_) => overloaded("engine command queue is full"),
         TrySendError::Disconnected(_) => restarting(),
     })?;
-    let number = match timeout(ADMISSION_WAIT, &mut answer).await {
-        Ok(verdict) => verdict.map_err(|_| restarting())?.map_err(|error| refusal(&error))?,
+    let admission_seq = match timeout(ADMISSION_TIMEOUT, &mut admission_rx).await {
+        Ok(admission) => admission.map_err(|_| restarting())?.map_err(|error| admission_error(&error))?,
         Err(_) => {
-            // The engine is in a long step. Accept now, or the client would count the worker as failed.
-            if !port.tasks.spawn(forward_late_rejection(answer, sender)) {
+            // The engine is in a long step. Accept now, or the client would count the worker as
+            // failed.
+            if !engine.tasks.spawn(forward_late_rejection(admission_rx, sender)) {
                 return Err(restarting());
             }
             0
         }
     };
-    accepted(shared, number).map(|reply| Admitted { outbox, cancel, in_flight, reply, may_move })
+    encode_accepted(shared, admission_seq).map(|reply| AdmittedRequest { outbox, cancel, in_flight, reply, allow_migration })
 }
 
 /// Fails an already accepted stream if the engine rejects its request.
-async fn forward_late_rejection(verdict: oneshot::Receiver<Result<u64, SubmitError>>, outbox: mpsc::Sender<Delivery>) {
+async fn forward_late_rejection(admission: oneshot::Receiver<Result<u64, SubmitError>>, outbox: mpsc::Sender<RequestOutput>) {
     tokio::select! {
-        verdict = verdict => if let Ok(Err(error)) = verdict {
+        admission = admission => if let Ok(Err(error)) = admission {
             // Fails only if the client has disconnected.
-            outbox.try_send(Delivery::Fail(refusal(&error))).ok();
+            outbox.try_send(RequestOutput::Fail(admission_error(&error))).ok();
         },
         () = outbox.closed() => {}
     }
 }
 
-/// How a request begins.
-enum Begin {
-    /// It is computed here from its beginning.
-    Here(Box<GenerateSpec>),
-    /// Blocks of another worker come first.
-    Apart(BoxFuture<'static, ()>),
+enum StartMode {
+    /// Prefill runs on this worker.
+    Local(Box<GenerateSpec>),
+    /// A task pulls KV blocks from another worker and then submits the request.
+    AfterTransfer(BoxFuture<'static, ()>),
 }
 
-fn begin(
-    shared: &Arc<WorkerShared>,
-    port: &Arc<Port>,
+fn select_start_mode(
+    shared: &Arc<WorkerContext>,
+    engine: &Arc<EngineHandle>,
     context: &Context,
     request: WorkerRequest,
     seed: HashSeed,
     key: RequestKey,
-    outbox: &mpsc::Sender<Delivery>,
-) -> Result<Begin, Fault> {
-    let WorkerRequest { spec, source, moves, .. } = request;
-    let (shared, port, context, outbox) = (shared.clone(), port.clone(), context.clone(), outbox.clone());
-    let kv = shared.connector(&port);
-    if let Some(moves) = moves {
-        let kv = kv.ok_or_else(|| Fault::new(FaultKind::Draining, "running requests are not taken over here"))?;
-        let arriving = Arriving { shared, port, kv, moves, spec, context, seed, key, outbox };
-        return Ok(Begin::Apart(inbound::run(arriving).boxed()));
+    outbox: &mpsc::Sender<RequestOutput>,
+) -> Result<StartMode, RpcError> {
+    let WorkerRequest { spec, source, migrate_from, .. } = request;
+    let (shared, engine, context, outbox) = (shared.clone(), engine.clone(), context.clone(), outbox.clone());
+    let kv = shared.connector(&engine);
+    if let Some(migration) = migrate_from {
+        let kv = kv.ok_or_else(|| RpcError::new(RpcErrorKind::Draining, "this worker does not accept migrations"))?;
+        let incoming = MigratingRequest { shared, engine, kv, migration, spec, context, seed, key, outbox };
+        return Ok(StartMode::AfterTransfer(inbound::run(incoming).boxed()));
     }
-    let kv_blocks = port.limits.get().map_or(0, |limits| limits.kv_blocks);
-    match source.zip(kv.filter(|_| remote_prefill::fits(&shared, &spec, kv_blocks))) {
+    let kv_blocks = engine.limits.get().map_or(0, |limits| limits.kv_blocks);
+    match source.zip(kv.filter(|_| remote_prefill::is_eligible(&shared, &spec, kv_blocks))) {
         Some((source, kv)) => {
-            let sourced = Sourced { shared, port, kv, source, spec, context, seed, key, outbox };
-            Ok(Begin::Apart(remote_prefill::run(sourced).boxed()))
+            let remote = RemoteKvRequest { shared, engine, kv, source, spec, context, seed, key, outbox };
+            Ok(StartMode::AfterTransfer(remote_prefill::run(remote).boxed()))
         }
-        None => Ok(Begin::Here(Box::new(spec))),
+        None => Ok(StartMode::Local(Box::new(spec))),
     }
 }
 
-fn accepted(shared: &WorkerShared, number: u64) -> Result<Bytes, Fault> {
-    let accepted = Accepted { worker: shared.id.clone(), incarnation: shared.incarnation, number };
+fn encode_accepted(shared: &WorkerContext, admission_seq: u64) -> Result<Bytes, RpcError> {
+    let accepted = AdmissionAck { worker: shared.id.clone(), incarnation: shared.incarnation, admission_seq };
     let reply = rmp_serde::to_vec(&accepted)
-        .map_err(|error| Fault::new(FaultKind::Internal, format!("the reply could not be encoded: {error}")))?;
+        .map_err(|error| RpcError::new(RpcErrorKind::Internal, format!("failed to encode reply: {error}")))?;
     Ok(reply.into())
 }
 
-/// The answers that are wanted here, each with what it has said before.
-fn answers(spec: &GenerateSpec) -> Vec<AnswerStart> {
+/// Returns the unfinished choices with their previous output.
+fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
     let start = |choice| {
-        let (said, wanted) = spec.begun(choice);
-        let answered = u32::try_from(said.len()).unwrap_or(u32::MAX);
-        let tokens = if said.is_empty() { prompt.clone() } else { [&spec.prompt, said].concat().into() };
-        wanted.then_some(AnswerStart { choice, tokens, answered })
+        let (output, unfinished) = spec.choice_progress(choice);
+        let num_output_tokens = u32::try_from(output.len()).unwrap_or(u32::MAX);
+        let tokens = if output.is_empty() { prompt.clone() } else { [&spec.prompt, output].concat().into() };
+        unfinished.then_some(ChoiceInput { choice, tokens, num_output_tokens })
     };
     (0..spec.choices).filter_map(start).collect()
 }
 
-/// Whether this worker, in this life, takes such a request at all.
-fn check(shared: &WorkerShared, request: &WorkerRequest) -> Result<Arc<Port>, Fault> {
+/// Checks that this worker can serve the request, and returns its engine handle.
+fn validate_request(shared: &WorkerContext, request: &WorkerRequest) -> Result<Arc<EngineHandle>, RpcError> {
     if request.worker != shared.id {
-        return Err(Fault::new(FaultKind::NotFound, format!("this is worker {}, not {}", shared.id, request.worker)));
+        return Err(RpcError::new(RpcErrorKind::NotFound, format!("this is worker {}, not {}", shared.id, request.worker)));
     }
     if request.incarnation != shared.incarnation {
-        metrics::counter!(Metric::StaleRefused.name(), "kind" => "worker").increment(1);
-        let (given, own) = (request.incarnation, shared.incarnation);
-        return Err(Fault::new(
-            FaultKind::StaleIncarnation,
-            format!("addressed to incarnation {given}, this is {own}"),
+        metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "worker").increment(1);
+        let (requested, current) = (request.incarnation, shared.incarnation);
+        return Err(RpcError::new(
+            RpcErrorKind::StaleIncarnation,
+            format!("addressed to incarnation {requested}, this is {current}"),
         ));
     }
     let spec = &request.spec;
     if !shared.serves(spec) {
         let message = format!("worker {} does not serve the requested version of `{}`", shared.id, spec.model);
-        return Err(Fault::new(FaultKind::NotFound, message));
+        return Err(RpcError::new(RpcErrorKind::NotFound, message));
     }
     if let Some(adapter) = spec.adapter.as_ref().filter(|name| !shared.adapters.contains(name)) {
-        return Err(Fault::new(FaultKind::NotFound, format!("worker {} has no adapter `{adapter}`", shared.id)));
+        return Err(RpcError::new(RpcErrorKind::NotFound, format!("worker {} has no adapter `{adapter}`", shared.id)));
     }
-    if !(1..=CHOICES_MAX).contains(&spec.choices) {
-        return Err(invalid(format!("{} choices; 1 to {CHOICES_MAX} are possible", spec.choices), "n"));
+    if !(1..=MAX_CHOICES).contains(&spec.choices) {
+        return Err(invalid(format!("n is {}, but must be between 1 and {MAX_CHOICES}", spec.choices), "n"));
     }
-    let begun = spec.so_far.len();
-    if begun > 0 && (begun != spec.choices as usize || !(0..spec.choices).any(|choice| spec.begun(choice).1)) {
-        return Err(invalid(format!("{begun} answers begun of {}, none of them to go on", spec.choices), "so_far"));
+    let num_partial = spec.partial_outputs.len();
+    if num_partial > 0 && (num_partial != spec.choices as usize || !(0..spec.choices).any(|choice| spec.choice_progress(choice).1)) {
+        return Err(invalid(format!("got {num_partial} partial outputs for {} choices; expected one per choice and at least one unfinished", spec.choices), "so_far"));
     }
     if shared.draining.load(Ordering::SeqCst) {
         return Err(draining(shared));
     }
-    let port = shared.seat.now().ok_or_else(restarting)?;
-    let limits = port.limits.get().ok_or_else(restarting)?;
-    if port.load.borrow().load.waiting >= limits.waiting_max {
+    let engine = shared.engine_handle.get().ok_or_else(restarting)?;
+    let limits = engine.limits.get().ok_or_else(restarting)?;
+    if engine.load.borrow().load.waiting >= limits.max_waiting {
         return Err(overloaded("the queue is full"));
     }
-    Ok(port)
+    Ok(engine)
 }
 
 /// Rejects a salted request that the engine cannot isolate.
-fn check_cache_isolation(engine: &str, isolation: CacheIsolation, tenant: &str) -> Result<(), Fault> {
+fn check_cache_isolation(engine: &str, isolation: CacheIsolation, tenant: &str) -> Result<(), RpcError> {
     let remedy = match isolation {
-        // llama.cpp isolates by disabling its cache for all requests, which an anonymous client must not trigger.
+        // llama.cpp isolates by disabling its cache for all requests, which an anonymous client
+        // must not trigger.
         CacheIsolation::DisablesCache | CacheIsolation::Unsupported if tenant.is_empty() => "omit `cache_salt`",
         CacheIsolation::Unsupported => {
             "to share it, set cache-group=public for this key in --api-keys-file and omit `cache_salt`"
@@ -276,10 +277,10 @@ fn check_cache_isolation(engine: &str, isolation: CacheIsolation, tenant: &str) 
     Err(invalid(format!("engine {engine} cannot isolate its prefix cache; {remedy}"), "cache_salt"))
 }
 
-/// Frames a request can produce at most: one a token, and an end for each choice.
-fn outbox_frames(shared: &WorkerShared, spec: &GenerateSpec) -> usize {
-    let tokens = spec.stop.tokens_max.min(shared.model.card().context_length) as usize;
-    // For one that comes from elsewhere, a word on that.
+/// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.
+fn outbox_capacity(shared: &WorkerContext, spec: &GenerateSpec) -> usize {
+    let tokens = spec.stop.max_tokens.min(shared.model.card().context_length) as usize;
+    // The extra slots cover migration and end-of-stream messages.
     spec.choices as usize * (tokens + 2) + 3
 }
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
 use starling_protocol::load::LoadReport;
-use starling_protocol::worker_events::WorkerNews;
+use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
@@ -23,32 +23,31 @@ use tokio::time::MissedTickBehavior;
 use tokio::time::interval_at;
 use tokio::time::timeout;
 
-use crate::engine_handle::command::Command;
-use crate::engine_handle::command::Subscribed;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::command::SubscriberChannel;
 use crate::engine_handle::command::SubscriberId;
-use crate::engine_handle::handle::Port;
-use crate::worker::context::WorkerShared;
+use crate::engine_handle::handle::EngineHandle;
+use crate::worker::context::WorkerContext;
 use crate::worker::errors::overloaded;
 use crate::worker::errors::restarting;
 use crate::worker::kv_event_publisher::encode;
 
-/// Longest wait for the engine thread's verdict; it comes between two steps.
-const VERDICT_MAX: Duration = Duration::from_secs(20);
+/// The engine thread handles subscriptions only between steps.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Takes subscribers.
-pub(crate) struct EventsDoor(pub(crate) Arc<WorkerShared>);
+pub(crate) struct KvEventsHandler(pub(crate) Arc<WorkerContext>);
 
-impl StreamHandler for EventsDoor {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+impl StreamHandler for KvEventsHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let shared = self.0.clone();
         async move {
             match subscribe(&shared, &incoming.body).await {
-                Err(fault) => incoming.acceptor.reject(fault),
-                Ok((port, (id, queue))) => {
+                Err(error) => incoming.acceptor.reject(error),
+                Ok((engine, (id, queue))) => {
                     let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) else { return };
-                    let tasks = port.tasks.clone();
-                    // Refused when the worker died just now: the stream breaks and is subscribed to again.
-                    tasks.spawn(publish(Subscription { id, queue, tx, rx, port, shared }));
+                    let tasks = engine.tasks.clone();
+                    // If the worker has stopped, the stream breaks and the indexer resubscribes.
+                    tasks.spawn(forward_events(Subscription { id, queue, tx, rx, engine, shared }));
                 }
             }
         }
@@ -56,19 +55,19 @@ impl StreamHandler for EventsDoor {
     }
 }
 
-async fn subscribe(shared: &WorkerShared, body: &[u8]) -> Result<(Arc<Port>, Subscribed), Fault> {
-    // An older router says nothing, a newer one more than is known here: both have events at least.
-    let wants = rmp_serde::from_slice(body).unwrap_or_default();
-    let port = shared.seat.now().ok_or_else(restarting)?;
-    let (reply, answer) = oneshot::channel();
-    port.commands.try_send(Command::Subscribe(wants, reply)).map_err(|_| restarting())?;
-    let queue = timeout(VERDICT_MAX, answer).await.map_err(|_| restarting())?.map_err(|_| restarting())?;
+async fn subscribe(shared: &WorkerContext, body: &[u8]) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
+    // Routers of other releases may send missing or unknown options; default to plain events.
+    let options = rmp_serde::from_slice(body).unwrap_or_default();
+    let engine = shared.engine_handle.get().ok_or_else(restarting)?;
+    let (reply, response) = oneshot::channel();
+    engine.commands.try_send(EngineCommand::Subscribe(options, reply)).map_err(|_| restarting())?;
+    let queue = timeout(SUBSCRIBE_TIMEOUT, response).await.map_err(|_| restarting())?.map_err(|_| restarting())?;
     let queue = queue.ok_or_else(|| overloaded("too many subscribers"))?;
-    Ok((port, queue))
+    Ok((engine, queue))
 }
 
-/// How often a subscriber hears of the load even if it stays as it is.
-pub(crate) const REPORT_EVERY: Duration = Duration::from_millis(200);
+/// Interval between load reports while the load is unchanged.
+pub(crate) const LOAD_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One subscriber's stream.
 pub(crate) struct Subscription {
@@ -76,69 +75,71 @@ pub(crate) struct Subscription {
     pub(crate) queue: mpsc::Receiver<Bytes>,
     pub(crate) tx: StreamTx,
     pub(crate) rx: StreamRx,
-    pub(crate) port: Arc<Port>,
-    pub(crate) shared: Arc<WorkerShared>,
+    pub(crate) engine: Arc<EngineHandle>,
+    pub(crate) shared: Arc<WorkerContext>,
 }
 
-/// Carries events and load reports until the subscriber leaves, falls behind, or the engine ends.
-pub(crate) async fn publish(subscription: Subscription) {
-    let Subscription { id, mut queue, tx, mut rx, port, shared } = subscription;
+/// Forwards KV events and load reports until the subscriber disconnects or lags, or the engine
+/// stops.
+pub(crate) async fn forward_events(subscription: Subscription) {
+    let Subscription { id, mut queue, tx, mut rx, engine, shared } = subscription;
     let mut listening = true;
-    let mut load = port.load.clone();
+    let mut load = engine.load.clone();
     load.mark_changed();
-    let mut heartbeat = interval_at(Instant::now() + REPORT_EVERY, REPORT_EVERY);
+    let mut heartbeat = interval_at(Instant::now() + LOAD_REPORT_INTERVAL, LOAD_REPORT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let end = loop {
+    let failure = loop {
         let frame = tokio::select! {
             biased;
             _ = tx.cancelled() => break None,
             frame = queue.recv() => match frame {
                 Some(frame) => frame,
                 None => {
-                    let why = "the event queue was cut: it was full, or the worker restarts; subscribe again";
-                    break Some(Fault::new(FaultKind::Unavailable, why));
+                    let reason = "KV event queue overflowed or the worker is restarting; subscribe again";
+                    break Some(RpcError::new(RpcErrorKind::Unavailable, reason));
                 }
             },
-            asked = rx.recv(), if listening => {
-                match asked {
-                    Some(Ok(frame)) => ask(&port, id, &frame),
-                    // It has nothing to ask, or is gone, which shows above.
+            incoming = rx.recv(), if listening => {
+                match incoming {
+                    Some(Ok(frame)) => handle_resync_request(&engine, id, &frame),
+                    // The subscriber closed its sending half. `tx.cancelled()` detects a
+                    // disconnect.
                     _ => listening = false,
                 }
                 continue;
             }
             changed = load.changed() => match changed {
-                Ok(()) => report(&mut load, &port, &shared),
-                Err(_) => break Some(Fault::new(FaultKind::Unavailable, "the worker is being restarted")),
+                Ok(()) => encode_load_report(&mut load, &engine, &shared),
+                Err(_) => break Some(RpcError::new(RpcErrorKind::Unavailable, "the worker is being restarted")),
             },
-            _ = heartbeat.tick() => report(&mut load, &port, &shared),
+            _ = heartbeat.tick() => encode_load_report(&mut load, &engine, &shared),
         };
         if tx.send(frame).await.is_err() {
             break None;
         }
     };
-    match end {
-        Some(fault) => tx.fail(fault),
+    match failure {
+        Some(error) => tx.fail(error),
         None => tx.end(),
     }
     drop(rx);
 }
 
-/// A subscriber found that what it knows differs.
-fn ask(port: &Port, id: SubscriberId, frame: &[u8]) {
+/// Handles a subscriber's request for buckets whose digests did not match.
+fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) {
     match rmp_serde::from_slice(frame) {
-        // A full channel is no loss: the next digests differ as well.
-        Ok(ask) => drop(port.commands.try_send(Command::Buckets(id, ask))),
-        Err(error) => tracing::debug!(%error, "a question of a newer release"),
+        // If the channel is full, the next digest mismatch triggers a retry.
+        Ok(request) => drop(engine.commands.try_send(EngineCommand::ResyncBuckets(id, request))),
+        Err(error) => tracing::debug!(%error, "ignoring unknown subscriber request"),
     }
 }
 
-fn report(load: &mut watch::Receiver<LoadReport>, port: &Arc<Port>, shared: &WorkerShared) -> Bytes {
+fn encode_load_report(load: &mut watch::Receiver<LoadReport>, engine: &Arc<EngineHandle>, shared: &WorkerContext) -> Bytes {
     let mut report = load.borrow_and_update().clone();
-    report.turn_age_ms = u64::try_from(port.watchdog.silence().as_millis()).unwrap_or(u64::MAX);
-    if let Some(kv) = shared.connector(port) {
-        report.link = kv.link();
+    report.heartbeat_age_ms = u64::try_from(engine.watchdog.time_since_progress().as_millis()).unwrap_or(u64::MAX);
+    if let Some(kv) = shared.connector(engine) {
+        report.transfer_rate = kv.link_estimate();
     }
     report.draining = shared.draining.load(Ordering::Relaxed);
-    encode(&WorkerNews::Load(report)).unwrap_or_default()
+    encode(&WorkerEvent::Load(report)).unwrap_or_default()
 }

@@ -6,42 +6,41 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_metrics::Metric;
 
-use crate::transfer::Held;
-use crate::transfer::KvAsk;
-use crate::transfer::hold;
+use crate::transfer::ProducerTask;
+use crate::transfer::KvTransferRequest;
+use crate::transfer::serve_lease;
 use crate::worker::context::InFlightGuard;
-use crate::worker::context::WorkerShared;
+use crate::worker::context::WorkerContext;
 use crate::worker::errors::draining;
 use crate::worker::errors::restarting;
-use crate::worker::structured_output::prepare;
+use crate::worker::structured_output::compile_grammar;
 
-/// Takes tickets.
-pub(crate) struct KvDoor(pub(crate) Arc<WorkerShared>);
+pub(crate) struct KvTransferHandler(pub(crate) Arc<WorkerContext>);
 
-impl StreamHandler for KvDoor {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+impl StreamHandler for KvTransferHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let shared = self.0.clone();
         async move {
-            let Incoming { context, body, acceptor, .. } = incoming;
+            let IncomingStream { context, body, acceptor, .. } = incoming;
             match admit(&shared, &body).await {
-                Err(fault) => {
-                    let end = fault.kind.label();
-                    metrics::counter!(Metric::TransferEnded.name(), "side" => "rejected", "outcome" => end).increment(1);
-                    acceptor.reject(fault);
+                Err(error) => {
+                    let outcome = error.kind.label();
+                    metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "rejected", "outcome" => outcome).increment(1);
+                    acceptor.reject(error);
                 }
-                Ok((held, in_flight, reply)) => {
-                    // An opener that has gone drops the ticket here.
+                Ok((task, in_flight, reply)) => {
+                    // If the consumer has disconnected, dropping the task closes the lease.
                     let Some((tx, rx)) = acceptor.accept(reply) else { return };
-                    let tasks = held.kv.port.tasks.clone();
-                    // Refused when the worker died just now: the guards end the ticket.
+                    let tasks = task.kv.engine.tasks.clone();
+                    // If the worker has stopped, the dropped guards close the lease.
                     tasks.spawn(async move {
-                        hold(held, tx, rx, context).await;
+                        serve_lease(task, tx, rx, context).await;
                         drop(in_flight);
                     });
                 }
@@ -51,24 +50,24 @@ impl StreamHandler for KvDoor {
     }
 }
 
-async fn admit(shared: &Arc<WorkerShared>, body: &[u8]) -> Result<(Held, Option<InFlightGuard>, Bytes), Fault> {
-    let ask: KvAsk = rmp_serde::from_slice(body)
-        .map_err(|error| Fault::new(FaultKind::Invalid, format!("the ticket cannot be read: {error}")))?;
-    let port = shared.seat.now().ok_or_else(restarting)?;
-    let kv = shared.connector(&port).ok_or_else(|| Fault::new(FaultKind::Unavailable, "its blocks cannot be reached"))?;
-    let begun = ask.live.is_none() && !ask.spec.so_far.is_empty();
-    // Only what is computed for the taker must be a single answer.
-    if (ask.compute && ask.spec.choices != 1) || begun || !shared.serves(&ask.spec) {
-        return Err(Fault::new(FaultKind::Invalid, "tickets are for one new answer of this worker's model"));
+async fn admit(shared: &Arc<WorkerContext>, body: &[u8]) -> Result<(ProducerTask, Option<InFlightGuard>, Bytes), RpcError> {
+    let request: KvTransferRequest = rmp_serde::from_slice(body)
+        .map_err(|error| RpcError::new(RpcErrorKind::Invalid, format!("failed to decode KV transfer request: {error}")))?;
+    let engine = shared.engine_handle.get().ok_or_else(restarting)?;
+    let kv = shared.connector(&engine).ok_or_else(|| RpcError::new(RpcErrorKind::Unavailable, "KV transfer is unavailable on this worker"))?;
+    let is_resumed = request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
+    // Only remote prefill is limited to one choice.
+    if (request.run_prefill && request.spec.choices != 1) || is_resumed || !shared.serves(&request.spec) {
+        return Err(RpcError::new(RpcErrorKind::Invalid, "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill"));
     }
-    // What leaves is waited for until its taker has it.
-    let in_flight = (ask.compute || ask.live.is_some()).then(|| InFlightGuard::new(shared));
-    if ask.compute && shared.draining.load(Ordering::SeqCst) {
+    // A drain must wait for prefills and migrations to reach their consumer.
+    let in_flight = (request.run_prefill || request.migrating_attempt.is_some()).then(|| InFlightGuard::new(shared));
+    if request.run_prefill && shared.draining.load(Ordering::SeqCst) {
         return Err(draining(shared));
     }
-    if ask.compute {
-        prepare(shared, ask.spec.guide.as_ref()).await?;
+    if request.run_prefill {
+        compile_grammar(shared, request.spec.structured_output.as_ref()).await?;
     }
-    let (held, reply) = Held::open(kv, ask, shared.model.card()).await?;
-    Ok((held, in_flight, reply))
+    let (task, reply) = ProducerTask::open(kv, request, shared.model.card()).await?;
+    Ok((task, in_flight, reply))
 }

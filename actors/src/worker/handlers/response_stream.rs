@@ -1,20 +1,19 @@
-//! From an outbox to a stream: one task per request and per subscriber, owned by the worker actor.
+//! Forwards a request's outputs from its outbox to the client, with one task per request.
 //!
-//! Called by the doors once a stream is accepted. A slow client makes its own task wait for credit; what the
-//! engine produces meanwhile waits in the outbox, which holds the request's whole budget. Whatever ends the task,
-//! the sequences are cancelled unless they ended, and the client sees a typed end. While the worker wants to be rid of its
-//! requests, clients that can are asked now and then to go elsewhere.
+//! Backpressure from a slow client blocks only that task, because the outbox can hold the entire
+//! output. When the task ends, unfinished sequences are canceled and the client receives a typed
+//! status.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
 use starling_protocol::generate::NO_DEADLINE;
-use starling_protocol::generate::WayNote;
+use starling_protocol::generate::MigrationEvent;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -23,150 +22,149 @@ use tokio::time::interval_at;
 use tokio::time::sleep_until;
 
 use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::migration::LiveEntry;
-use crate::engine_handle::request::Delivery;
+use crate::engine_handle::migration::ActiveRequestGuard;
+use crate::engine_handle::request::RequestOutput;
 use crate::worker::context::InFlightGuard;
-use crate::worker::context::WorkerShared;
+use crate::worker::context::WorkerContext;
 
-/// How often a silent request stream shows that its worker is alive; well below the reader's inactivity limit.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// Must be well below the client's inactivity timeout.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the client of a cut-off answer reads, whichever of the two it was.
-const WORKER_ENDED: &str = "the worker ended before the answer did: it is shutting down, or it failed and starts again";
+const WORKER_STOPPED_MESSAGE: &str = "worker stopped before completing the response: it is shutting down or restarting";
 
-/// A sending half that ends with a typed fault when it is dropped without another end.
+/// Fails the stream with `Unavailable` if dropped before `end` is called.
 #[derive(Debug)]
-pub(crate) struct TypedEnd(Option<StreamTx>);
+pub(crate) struct StreamTxGuard(Option<StreamTx>);
 
-impl TypedEnd {
+impl StreamTxGuard {
     pub(crate) fn new(tx: StreamTx) -> Self {
         Self(Some(tx))
     }
 
-    fn end(mut self, fault: Option<Fault>) {
-        match (self.0.take(), fault) {
-            (Some(tx), Some(fault)) => tx.fail(fault),
+    fn end(mut self, error: Option<RpcError>) {
+        match (self.0.take(), error) {
+            (Some(tx), Some(error)) => tx.fail(error),
             (Some(tx), None) => tx.end(),
             (None, _) => {}
         }
     }
 }
 
-impl Drop for TypedEnd {
+impl Drop for StreamTxGuard {
     fn drop(&mut self) {
         if let Some(tx) = self.0.take() {
-            tx.fail(Fault::new(FaultKind::Unavailable, WORKER_ENDED));
+            tx.fail(RpcError::new(RpcErrorKind::Unavailable, WORKER_STOPPED_MESSAGE));
         }
     }
 }
 
-/// How long after a client was asked to leave it is asked again; twice as long each time.
-const LEAVE_AGAIN: Duration = Duration::from_secs(1);
-const LEAVE_AGAIN_MAX: Duration = Duration::from_secs(16);
+const INITIAL_MIGRATION_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_MIGRATION_BACKOFF: Duration = Duration::from_secs(16);
 
-/// When to ask a client to leave.
+/// Schedules migration requests to a client, with exponential backoff.
 #[derive(Debug)]
-pub(crate) struct Wish {
-    wanted: watch::Receiver<bool>,
-    pause: Duration,
-    next: Instant,
+pub(crate) struct MigrationTrigger {
+    should_migrate: watch::Receiver<bool>,
+    backoff: Duration,
+    next_at: Instant,
 }
 
-impl Wish {
-    pub(crate) fn of(shared: &WorkerShared) -> Self {
-        Self { wanted: shared.leave.subscribe(), pause: LEAVE_AGAIN, next: Instant::now() }
+impl MigrationTrigger {
+    pub(crate) fn new(shared: &WorkerContext) -> Self {
+        Self { should_migrate: shared.should_migrate.subscribe(), backoff: INITIAL_MIGRATION_BACKOFF, next_at: Instant::now() }
     }
 
-    /// Waits until it is to be asked. Never, when it cannot leave. Cancelling the wait loses nothing.
-    async fn due(wish: &mut Option<Self>) {
-        let Some(wish) = wish else { return std::future::pending().await };
-        if wish.wanted.wait_for(|wanted| *wanted).await.is_err() {
+    /// Resolves when the next migration request is due, or never if `trigger` is `None`. Cancel
+    /// safe.
+    async fn wait(trigger: &mut Option<Self>) {
+        let Some(trigger) = trigger else { return std::future::pending().await };
+        if trigger.should_migrate.wait_for(|should_migrate| *should_migrate).await.is_err() {
             return std::future::pending().await;
         }
-        sleep_until(wish.next).await;
-        wish.next = Instant::now() + wish.pause;
-        wish.pause = (wish.pause * 2).min(LEAVE_AGAIN_MAX);
+        sleep_until(trigger.next_at).await;
+        trigger.next_at = Instant::now() + trigger.backoff;
+        trigger.backoff = (trigger.backoff * 2).min(MAX_MIGRATION_BACKOFF);
     }
 }
 
-/// A request's stream from accept to end.
+/// The state of an accepted request's stream.
 pub(crate) struct RequestStream {
-    pub(crate) outbox: mpsc::Receiver<Delivery>,
-    pub(crate) tx: TypedEnd,
+    pub(crate) outbox: mpsc::Receiver<RequestOutput>,
+    pub(crate) tx: StreamTxGuard,
     /// Kept so that the opener's half is not cancelled; nothing is read from it.
     pub(crate) rx: StreamRx,
     pub(crate) cancel: CancelGuard,
     pub(crate) in_flight: InFlightGuard,
     pub(crate) deadline: Option<Instant>,
-    /// While it can leave: who asks it to, and its entry among those that may.
-    pub(crate) leave: Option<(Wish, LiveEntry)>,
+    /// `None` if the request cannot migrate.
+    pub(crate) migration: Option<(MigrationTrigger, ActiveRequestGuard)>,
 }
 
-/// Carries a request's frames until it ends, its client leaves, or its time is over.
-pub(crate) async fn forward(stream: RequestStream) {
-    let RequestStream { mut outbox, tx, rx, mut cancel, in_flight, deadline, leave } = stream;
-    let (mut wish, live) = leave.unzip();
+/// Forwards outputs until the request ends, the client disconnects or the deadline passes.
+pub(crate) async fn forward_outputs(stream: RequestStream) {
+    let RequestStream { mut outbox, tx, rx, mut cancel, in_flight, deadline, migration } = stream;
+    let (mut trigger, registration) = migration.unzip();
     let Some(sender) = tx.0.as_ref() else { return };
-    let late = sleep_until(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE));
-    tokio::pin!(late);
-    let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
+    let expiry = sleep_until(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE));
+    tokio::pin!(expiry);
+    let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let end = loop {
+    let failure = loop {
         tokio::select! {
             biased;
             _ = sender.cancelled() => break None,
-            () = &mut late => break Some(Fault::new(FaultKind::DeadlineExceeded, "the request's time is over")),
-            delivery = outbox.recv() => match delivery {
-                Some(Delivery::Frame(frame)) => {
-                    if let Err(fault) = send(sender, &frame).await {
-                        break fault;
+            () = &mut expiry => break Some(RpcError::new(RpcErrorKind::DeadlineExceeded, "request deadline exceeded")),
+            output = outbox.recv() => match output {
+                Some(RequestOutput::Frame(frame)) => {
+                    if let Err(error) = send(sender, &frame).await {
+                        break error;
                     }
                 }
-                Some(Delivery::End) => {
-                    cancel.ended = true;
+                Some(RequestOutput::End) => {
+                    cancel.finished = true;
                     break None;
                 }
-                Some(Delivery::Fail(fault)) => {
-                    cancel.ended = true;
-                    break Some(fault);
+                Some(RequestOutput::Fail(error)) => {
+                    cancel.finished = true;
+                    break Some(error);
                 }
-                Some(Delivery::Moved) => {
-                    cancel.ended = true;
-                    break send(sender, &WayNote::Moved).await.err().flatten();
+                Some(RequestOutput::MigratedOut) => {
+                    cancel.finished = true;
+                    break send(sender, &MigrationEvent::Completed).await.err().flatten();
                 }
-                Some(Delivery::From(answered)) => {
-                    if let Err(fault) = send(sender, &WayNote::From(answered)).await {
-                        break fault;
+                Some(RequestOutput::MigratedIn(num_output_tokens)) => {
+                    if let Err(error) = send(sender, &MigrationEvent::ResumedAt(num_output_tokens)).await {
+                        break error;
                     }
                 }
-                None => break Some(Fault::new(FaultKind::Unavailable, WORKER_ENDED)),
+                None => break Some(RpcError::new(RpcErrorKind::Unavailable, WORKER_STOPPED_MESSAGE)),
             },
-            () = Wish::due(&mut wish) => {
-                if let Ok(bytes) = rmp_serde::to_vec(&WayNote::Leave) {
-                    // Asked again later when there is no credit.
+            () = MigrationTrigger::wait(&mut trigger) => {
+                if let Ok(bytes) = rmp_serde::to_vec(&MigrationEvent::Requested) {
+                    // Without flow-control credit, the message is retried after the backoff.
                     sender.try_send(bytes.into()).ok();
                 }
             }
             _ = keep_alive.tick() => {
-                // The watchdog ends this stream if the engine hangs. Without flow-control credit the
-                // keep-alive is unnecessary: the reader still has unread frames.
+                // The watchdog ends this stream if the engine hangs. Without flow-control credit
+                // the keep-alive is unnecessary: the reader still has unread frames.
                 sender.try_send(Bytes::new()).ok();
             }
         }
     };
-    drop(live);
-    // The sequences go first, then the count, then the client hears of it.
+    drop(registration);
+    // Cancel the sequences and decrement the in-flight count before the client sees the stream end.
     drop(cancel);
     drop(in_flight);
-    tx.end(end);
+    tx.end(failure);
     drop(rx);
 }
 
-/// Sends one frame; the error says how the stream is to end.
-async fn send(tx: &StreamTx, frame: &impl Serialize) -> Result<(), Option<Fault>> {
+/// Sends one frame. `Err` holds the error, if any, with which to end the stream.
+async fn send(tx: &StreamTx, frame: &impl Serialize) -> Result<(), Option<RpcError>> {
     let bytes = rmp_serde::to_vec(frame)
-        .map_err(|error| Some(Fault::new(FaultKind::Internal, format!("a frame could not be encoded: {error}"))))?;
-    // A failed send means that the client left or its time is over; both have been told already.
+        .map_err(|error| Some(RpcError::new(RpcErrorKind::Internal, format!("failed to encode frame: {error}"))))?;
+    // A send fails only on disconnect or deadline expiry, which the client already knows about.
     tx.send(bytes.into()).await.map_err(|_| None)
 }
 

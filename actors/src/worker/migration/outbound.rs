@@ -1,9 +1,7 @@
-//! Live requests that leave this worker: which there are, their blocks while they go on, and the hand-over itself.
+//! The engine thread's part of outbound migration: pins blocks as they fill and performs cutover.
 //!
-//! Called by the engine thread between two steps, and by the streams and tickets of a request. The blocks of a request that
-//! leaves are lent as they become full, while it goes on; its taker says when it has caught up, and then the request ends
-//! here between two steps: every token that it has goes to its client first, its last blocks go to the taker.
-//! Never: hands a request over twice. Bounds: one entry a request, one watch a ticket; [`TOGETHER_MAX`] for others to go with.
+//! Cutover happens at most once per sequence, between steps, after all its tokens were sent to the
+//! client's outbox.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,115 +9,113 @@ use std::time::Duration;
 use std::time::Instant;
 
 use starling_engine::Engine;
-use starling_engine::HandedOver;
+use starling_engine::MigratedSequence;
 use tokio::sync::mpsc;
 
-use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::blocks::Returns;
-use crate::engine_handle::migration::Leaving;
-use crate::engine_handle::migration::LentLive;
-use crate::engine_handle::request::Delivery;
+use crate::engine_handle::blocks::BlockGuard;
+use crate::engine_handle::blocks::BlockReleaser;
+use crate::engine_handle::migration::OutboundMigration;
+use crate::engine_handle::migration::MigrationUpdate;
+use crate::engine_handle::request::RequestOutput;
 use crate::engine_handle::request::RequestKey;
-use crate::worker::request_table::Ledger;
+use crate::worker::request_table::RequestTable;
 
-/// The requests that leave; owned by the engine thread.
 #[derive(Debug)]
-pub(crate) struct Departures {
-    returns: Arc<Returns>,
-    leaving: Vec<Leaving>,
-    /// Since when one is cut and waits for the others.
-    gathers: Option<Instant>,
+pub(crate) struct OutboundMigrations {
+    release_queue: Arc<BlockReleaser>,
+    migrations: Vec<OutboundMigration>,
+    /// When the oldest pending cutover request was first seen.
+    batching_since: Option<Instant>,
 }
 
-/// How long one that may go waits for others that are about to.
-const TOGETHER_MAX: Duration = Duration::from_millis(250);
+/// How long a cutover waits for other migrations to catch up.
+const CUTOVER_BATCH_WINDOW: Duration = Duration::from_millis(250);
 
-impl Departures {
-    pub(crate) fn new(returns: Arc<Returns>) -> Self {
-        Self { returns, leaving: Vec::new(), gathers: None }
+impl OutboundMigrations {
+    pub(crate) fn new(release_queue: Arc<BlockReleaser>) -> Self {
+        Self { release_queue, migrations: Vec::new(), batching_since: None }
     }
 
-    /// Whether those that may go do so now. Together, they miss no step of each other at the next worker: one that comes
-    /// there while another one's step is computed stands still for the length of it.
-    fn together(&mut self, now: Instant) -> bool {
-        let asked =
-            || self.leaving.iter().filter_map(|leaving| leaving.cut.as_ref()).map(|cut| cut.load(Ordering::Acquire));
-        if asked().all(|cut| !cut) {
-            self.gathers = None;
+    /// Returns whether pending cutovers should run now. Batching lets them join the same step on
+    /// the target; a sequence that arrives mid-step stays paused until the step ends.
+    fn cutover_batch_ready(&mut self, now: Instant) -> bool {
+        let flags =
+            || self.migrations.iter().filter_map(|migration| migration.cutover.as_ref()).map(|requested| requested.load(Ordering::Acquire));
+        if flags().all(|requested| !requested) {
+            self.batching_since = None;
             return false;
         }
-        let since = *self.gathers.get_or_insert(now);
-        let go = asked().all(|cut| cut) || now.saturating_duration_since(since) >= TOGETHER_MAX;
-        if go {
-            self.gathers = None;
+        let since = *self.batching_since.get_or_insert(now);
+        let ready = flags().all(|requested| requested) || now.saturating_duration_since(since) >= CUTOVER_BATCH_WINDOW;
+        if ready {
+            self.batching_since = None;
         }
-        go
+        ready
     }
 
-    pub(crate) fn begin(&mut self, leaving: Leaving) {
-        self.leaving.push(leaving);
+    pub(crate) fn add(&mut self, migration: OutboundMigration) {
+        self.migrations.push(migration);
     }
 
-    /// Requests of which every answer that still runs may go.
-    fn whole(&self, ledger: &Ledger<mpsc::Sender<Delivery>>) -> Vec<RequestKey> {
-        let cut = |leaving: &&Leaving| leaving.cut.as_ref().is_some_and(|cut| cut.load(Ordering::Acquire));
-        let may = |key: RequestKey| self.leaving.iter().filter(cut).filter(move |leaving| leaving.key == key);
-        let live = |leaving: &&Leaving| ledger.sequence(leaving.key, leaving.choice).is_some();
-        let keys = self.leaving.iter().filter(cut).map(|leaving| leaving.key);
-        keys.filter(|key| may(*key).filter(live).count() == ledger.live(*key)).collect()
+    /// Returns the requests whose unfinished choices have all requested cutover.
+    fn requests_ready_for_cutover(&self, requests: &RequestTable<mpsc::Sender<RequestOutput>>) -> Vec<RequestKey> {
+        let requested = |migration: &&OutboundMigration| migration.cutover.as_ref().is_some_and(|requested| requested.load(Ordering::Acquire));
+        let ready_choices = |key: RequestKey| self.migrations.iter().filter(requested).filter(move |migration| migration.key == key);
+        let is_running = |migration: &&OutboundMigration| requests.sequence(migration.key, migration.choice).is_some();
+        let keys = self.migrations.iter().filter(requested).map(|migration| migration.key);
+        keys.filter(|key| ready_choices(*key).filter(is_running).count() == requests.num_unfinished(*key)).collect()
     }
 
-    /// Lends what became full, and hands over whoever is to go now. Called when every token of the last step is delivered.
-    /// That step ended at `left`.
-    pub(crate) fn serve(
+    /// Pins newly filled blocks and performs due cutovers. The last step's outputs must already be
+    /// delivered.
+    pub(crate) fn advance(
         &mut self,
         engine: &mut dyn Engine,
-        ledger: &mut Ledger<mpsc::Sender<Delivery>>,
-        left: Instant,
+        requests: &mut RequestTable<mpsc::Sender<RequestOutput>>,
+        step_end: Instant,
     ) {
-        let go = if self.together(left) { self.whole(ledger) } else { Vec::new() };
-        let returns = &self.returns;
-        self.leaving.retain_mut(|leaving| {
-            // Dropping the watch says that nothing more comes: the request has ended, or its taker is gone.
-            if leaving.lent.is_closed() {
+        let ready_keys = if self.cutover_batch_ready(step_end) { self.requests_ready_for_cutover(requests) } else { Vec::new() };
+        let release_queue = &self.release_queue;
+        self.migrations.retain_mut(|migration| {
+            // Removing a migration closes its channel, which notifies the producer task.
+            if migration.updates.is_closed() {
                 return false;
             }
-            let key = leaving.key;
-            let Some(id) = ledger.sequence(key, leaving.choice) else {
-                if ledger.outbox(key).is_some() {
-                    // A taker that has gone needs no news.
-                    leaving.lent.try_send(LentLive::Over).ok();
+            let key = migration.key;
+            let Some(id) = requests.sequence(key, migration.choice) else {
+                if requests.outbox(key).is_some() {
+                    migration.updates.try_send(MigrationUpdate::Finished).ok();
                 }
                 return false;
             };
-            let outgrown = leaving.count + 1 >= leaving.room;
-            let goes = match &leaving.cut {
-                Some(_) => go.contains(&key) || (outgrown && ledger.live(key) == 1),
-                None => ledger.said(key) > 0,
+            let at_capacity = migration.next_block + 1 >= migration.max_blocks;
+            let cut_over = match &migration.cutover {
+                Some(_) => ready_keys.contains(&key) || (at_capacity && requests.num_unfinished(key) == 1),
+                None => requests.num_output_tokens(key) > 0,
             };
-            if outgrown && !goes && leaving.cut.is_some() {
-                // The others of its request have not caught up: it stays, and is asked again.
+            if at_capacity && !cut_over && migration.cutover.is_some() {
+                // Other choices have not caught up. Abandon this migration; it is retried later.
                 return false;
             }
-            if goes {
-                let Some(gone) = engine.hand_over(id, leaving.count) else { return false };
-                if let Some(outbox) = ledger.leave(key, id) {
-                    // A client that has gone needs no news.
-                    outbox.try_send(Delivery::Moved).ok();
+            if cut_over {
+                let Some(exported) = engine.migrate_out(id, migration.next_block) else { return false };
+                if let Some(outbox) = requests.remove_sequence(key, id) {
+                    outbox.try_send(RequestOutput::MigratedOut).ok();
                 }
-                let HandedOver { slots, tokens, computed } = gone;
-                let last = LentLive::Last { pins: Blocks::new(slots, returns), tokens, computed, left };
-                // A taker that has gone gives the pins back; the client asks for the request anew.
-                leaving.lent.try_send(last).ok();
+                let MigratedSequence { slots, tokens, num_computed_tokens } = exported;
+                let update = MigrationUpdate::Cutover { pins: BlockGuard::new(slots, release_queue), tokens, num_computed_tokens, paused_at: step_end };
+                // If the target has disconnected, the blocks are unpinned and the client retries
+                // the request.
+                migration.updates.try_send(update).ok();
                 return false;
             }
-            let Some(slots) = engine.lend_live(id, leaving.count) else { return false };
-            leaving.count += slots.len();
-            let first = !std::mem::replace(&mut leaving.begun, true);
-            if slots.is_empty() && !first {
+            let Some(slots) = engine.pin_sequence_blocks(id, migration.next_block) else { return false };
+            migration.next_block += slots.len();
+            let initial = !std::mem::replace(&mut migration.started, true);
+            if slots.is_empty() && !initial {
                 return true;
             }
-            leaving.lent.try_send(LentLive::Full { pins: Blocks::new(slots, returns), first }).is_ok()
+            migration.updates.try_send(MigrationUpdate::FullBlocks { pins: BlockGuard::new(slots, release_queue), initial }).is_ok()
         });
     }
 }

@@ -1,4 +1,4 @@
-//! The mesh itself: two nodes, streams to an endpoint over the link between them.
+//! The `mesh` transport: streams over a link between two Starling nodes.
 
 use std::net::Ipv4Addr;
 use std::net::SocketAddr;
@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_cluster::config::ClusterConfig;
-use starling_cluster::config::Timings;
+use starling_cluster::config::LinkTimeouts;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::ClusterKey;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
@@ -23,40 +23,40 @@ use starling_ids::NodeId;
 use starling_ids::RequestId;
 
 use super::workload::Client;
-use super::workload::Failure;
-use super::workload::Plan;
+use super::workload::BoxError;
+use super::workload::StreamSpec;
 use super::workload::Rx;
 use super::workload::Tx;
-use super::workload::decode_plan;
-use super::workload::encode_plan;
+use super::workload::decode_spec;
+use super::workload::encode_spec;
 use super::workload::produce;
 use super::workload::wait_for;
 
-const TOKENS: &str = "bench/links/tokens";
-const ECHO: &str = "bench/links/echo";
+const TOKENS_ENDPOINT: &str = "bench/links/tokens";
+const ECHO_ENDPOINT: &str = "bench/links/echo";
 const SOURCE: &str = "source";
 
-/// The key of the two processes: any will do, both must have it.
+/// Returns the fixed cluster key shared by both processes.
 pub(crate) fn key() -> ClusterKey {
     ClusterKey::from_bytes([7; 32])
 }
 
-struct Tokens;
+struct TokenHandler;
 
-impl StreamHandler for Tokens {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+impl StreamHandler for TokenHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Some(plan) = decode_plan(&incoming.body) else { return };
+            let Some(spec) = decode_spec(&incoming.body) else { return };
             let Some((tx, _rx)) = incoming.acceptor.accept(Bytes::new()) else { return };
-            produce(tx, plan).await;
+            produce(tx, spec).await;
         })
     }
 }
 
-struct Echo;
+struct EchoHandler;
 
-impl StreamHandler for Echo {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+impl StreamHandler for EchoHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             if let Some((tx, _rx)) = incoming.acceptor.accept(incoming.body) {
                 tx.end();
@@ -77,50 +77,49 @@ impl Rx for StreamRx {
     }
 }
 
-/// A node's data folder, removed with it.
-pub(crate) struct Folder(PathBuf);
+/// A data directory that is deleted on drop.
+pub(crate) struct TempDataDir(PathBuf);
 
-impl Folder {
-    fn new() -> Result<Self, Failure> {
+impl TempDataDir {
+    fn new() -> Result<Self, BoxError> {
         let path = std::env::temp_dir().join(format!("starling-links-{}", std::process::id()));
         std::fs::create_dir_all(&path)?;
         Ok(Self(path))
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDataDir {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.0).unwrap_or_default();
     }
 }
 
-async fn node(name: &str, seeds: Vec<String>) -> Result<(Mesh, Folder), Failure> {
-    let folder = Folder::new()?;
+async fn start_node(name: &str, seeds: Vec<String>) -> Result<(Mesh, TempDataDir), BoxError> {
+    let data_dir = TempDataDir::new()?;
     let config = ClusterConfig {
         name: NodeId::new(name)?,
         bind: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
         advertise: None,
         seeds,
-        data_dir: folder.0.clone(),
+        data_dir: data_dir.0.clone(),
         keys: key().into(),
         roles: Vec::new(),
         http: None,
         software: "links benchmark".to_owned(),
         labels: Default::default(),
-        timings: Timings::default(),
+        timeouts: LinkTimeouts::default(),
     };
-    Ok((Mesh::start(config).await?, folder))
+    Ok((Mesh::start(config).await?, data_dir))
 }
 
-/// Starts the side that sends.
-pub(crate) async fn serve() -> Result<(Mesh, Folder), Failure> {
-    let (mesh, folder) = node(SOURCE, Vec::new()).await?;
-    mesh.endpoints().serve(EndpointName::new(TOKENS)?, Arc::new(Tokens));
-    mesh.endpoints().serve(EndpointName::new(ECHO)?, Arc::new(Echo));
-    Ok((mesh, folder))
+/// Starts the source node.
+pub(crate) async fn serve() -> Result<(Mesh, TempDataDir), BoxError> {
+    let (mesh, data_dir) = start_node(SOURCE, Vec::new()).await?;
+    mesh.endpoints().serve(EndpointName::new(TOKENS_ENDPOINT)?, Arc::new(TokenHandler));
+    mesh.endpoints().serve(EndpointName::new(ECHO_ENDPOINT)?, Arc::new(EchoHandler));
+    Ok((mesh, data_dir))
 }
 
-/// The side that opens.
 #[derive(Clone)]
 pub(crate) struct MeshClient {
     mesh: Mesh,
@@ -128,17 +127,17 @@ pub(crate) struct MeshClient {
     incarnation: Incarnation,
     tokens: EndpointName,
     echo: EndpointName,
-    _folder: Arc<Folder>,
+    _data_dir: Arc<TempDataDir>,
 }
 
 impl MeshClient {
-    pub(crate) async fn connect(address: SocketAddr) -> Result<Self, Failure> {
-        let (mesh, folder) = node("sink", vec![address.to_string()]).await?;
+    pub(crate) async fn connect(address: SocketAddr) -> Result<Self, BoxError> {
+        let (mesh, data_dir) = start_node("sink", vec![address.to_string()]).await?;
         let source = NodeId::new(SOURCE)?;
-        wait_for(|| mesh.snapshot().node(&source).is_some(), "the other node is known").await?;
-        let incarnation = mesh.snapshot().node(&source).ok_or("gone")?.record.incarnation;
-        let (tokens, echo) = (EndpointName::new(TOKENS)?, EndpointName::new(ECHO)?);
-        Ok(Self { mesh, source, incarnation, tokens, echo, _folder: Arc::new(folder) })
+        wait_for(|| mesh.snapshot().node(&source).is_some(), "source node is discovered").await?;
+        let incarnation = mesh.snapshot().node(&source).ok_or("source node disappeared")?.record.incarnation;
+        let (tokens, echo) = (EndpointName::new(TOKENS_ENDPOINT)?, EndpointName::new(ECHO_ENDPOINT)?);
+        Ok(Self { mesh, source, incarnation, tokens, echo, _data_dir: Arc::new(data_dir) })
     }
 
     fn context() -> Context {
@@ -149,14 +148,14 @@ impl MeshClient {
 impl Client for MeshClient {
     type Rx = StreamRx;
 
-    async fn open(&self, plan: Plan) -> Result<StreamRx, Failure> {
-        let body = encode_plan(plan).into();
+    async fn open(&self, spec: StreamSpec) -> Result<StreamRx, BoxError> {
+        let body = encode_spec(spec).into();
         let opened = self.mesh.open(&self.source, self.incarnation, &self.tokens, Self::context(), body).await?;
         opened.tx.end();
         Ok(opened.rx)
     }
 
-    async fn call(&self, body: Vec<u8>) -> Result<Bytes, Failure> {
+    async fn call(&self, body: Vec<u8>) -> Result<Bytes, BoxError> {
         let context = Self::context();
         let opened = self.mesh.open(&self.source, self.incarnation, &self.echo, context, body.into()).await?;
         opened.tx.end();

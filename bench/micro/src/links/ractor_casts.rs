@@ -1,7 +1,7 @@
-//! ractor_cluster alone: each token is a cast to an actor of the other node, over its own TCP.
+//! The `actors` transport: one `ractor_cluster` cast per token.
 //!
-//! Its writer queue has no bound, so the collector acknowledges every 1,024 tokens and a semaphore holds what is
-//! not acknowledged below [`WINDOW`]; without that the unpaced run would only fill memory.
+//! Its write queue is unbounded, so this module adds credit-based flow control to keep unpaced runs
+//! from exhausting memory.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,29 +24,28 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::workload::Client;
-use super::workload::Failure;
-use super::workload::Plan;
+use super::workload::BoxError;
+use super::workload::StreamSpec;
 use super::workload::Rx;
 use super::workload::Tx;
-use super::workload::decode_plan;
-use super::workload::encode_plan;
+use super::workload::decode_spec;
+use super::workload::encode_spec;
 use super::workload::produce;
 use super::workload::wait_for;
 
-/// Tokens that may be under way, all streams together.
+/// Maximum unacknowledged tokens across all streams.
 const WINDOW: usize = 32 << 10;
-const ACKNOWLEDGE: u32 = 1024;
+const ACK_INTERVAL: u32 = 1024;
 const SOURCE: &str = "bench-source";
 const COLLECTOR: &str = "bench-collector";
 
-/// Bytes cast to a remote actor, or a call with bytes.
-enum Raw {
+enum RawMessage {
     Cast(Vec<u8>),
     Call(Vec<u8>, RpcReplyPort<Vec<u8>>),
     Register(u32, mpsc::UnboundedSender<Bytes>),
 }
 
-impl Message for Raw {
+impl Message for RawMessage {
     fn serializable() -> bool {
         true
     }
@@ -69,48 +68,48 @@ impl Message for Raw {
     }
 }
 
-async fn server(name: &str) -> Result<(ActorRef<NodeServerMessage>, u16), Failure> {
-    // Its port is asked of the kernel, because it does not tell which one it got.
+async fn server(name: &str) -> Result<(ActorRef<NodeServerMessage>, u16), BoxError> {
+    // Find a free port first, because `NodeServer` does not report the port it binds.
     let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     let server = NodeServer::new(port, "cookie".into(), name.into(), "localhost".into(), None, None)
         .with_listen_addr(std::net::Ipv4Addr::LOCALHOST.into());
-    let (server, _running) = Actor::spawn(None, server, ()).await?;
+    let (server, _join_handle) = Actor::spawn(None, server, ()).await?;
     Ok((server, port))
 }
 
-fn member(group: &str) -> Option<ActorRef<Raw>> {
+fn first_member(group: &str) -> Option<ActorRef<RawMessage>> {
     pg::get_members(&group.to_owned()).into_iter().next().map(ActorRef::from)
 }
 
 struct Source;
 
-struct Sources {
+struct SourceState {
     tasks: JoinSet<()>,
     window: Arc<Semaphore>,
 }
 
 impl Actor for Source {
-    type Msg = Raw;
-    type State = Sources;
+    type Msg = RawMessage;
+    type State = SourceState;
     type Arguments = ();
 
-    async fn pre_start(&self, myself: ActorRef<Raw>, (): ()) -> Result<Sources, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<RawMessage>, (): ()) -> Result<SourceState, ActorProcessingErr> {
         pg::join(SOURCE.to_owned(), vec![myself.get_cell()]);
-        Ok(Sources { tasks: JoinSet::new(), window: Arc::new(Semaphore::new(WINDOW)) })
+        Ok(SourceState { tasks: JoinSet::new(), window: Arc::new(Semaphore::new(WINDOW)) })
     }
 
-    async fn handle(&self, _: ActorRef<Raw>, message: Raw, state: &mut Sources) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, _: ActorRef<RawMessage>, message: RawMessage, state: &mut SourceState) -> Result<(), ActorProcessingErr> {
         match message {
-            Raw::Cast(bytes) if bytes.is_empty() => state.window.add_permits(ACKNOWLEDGE as usize),
-            Raw::Cast(bytes) => {
-                let (Some(plan), Some(collector)) = (decode_plan(&bytes), member(COLLECTOR)) else {
-                    return Err("no plan or no collector".into());
+            RawMessage::Cast(bytes) if bytes.is_empty() => state.window.add_permits(ACK_INTERVAL as usize),
+            RawMessage::Cast(bytes) => {
+                let (Some(spec), Some(collector)) = (decode_spec(&bytes), first_member(COLLECTOR)) else {
+                    return Err("invalid stream spec or missing collector".into());
                 };
-                let sender = Sender { stream: plan.stream, collector, window: state.window.clone() };
-                state.tasks.spawn(produce(sender, plan));
+                let sender = Sender { stream: spec.stream, collector, window: state.window.clone() };
+                state.tasks.spawn(produce(sender, spec));
             }
-            Raw::Call(body, reply) => reply.send(body)?,
-            Raw::Register(..) => {}
+            RawMessage::Call(body, reply) => reply.send(body)?,
+            RawMessage::Register(..) => {}
         }
         Ok(())
     }
@@ -118,23 +117,23 @@ impl Actor for Source {
 
 struct Sender {
     stream: u32,
-    collector: ActorRef<Raw>,
+    collector: ActorRef<RawMessage>,
     window: Arc<Semaphore>,
 }
 
 impl Tx for Sender {
     async fn send(&mut self, frame: Vec<u8>) -> bool {
-        let Ok(room) = self.window.acquire().await else { return false };
-        room.forget();
+        let Ok(permit) = self.window.acquire().await else { return false };
+        permit.forget();
         let mut bytes = Vec::with_capacity(4 + frame.len());
         bytes.extend_from_slice(&self.stream.to_be_bytes());
         bytes.extend_from_slice(&frame);
-        self.collector.cast(Raw::Cast(bytes)).is_ok()
+        self.collector.cast(RawMessage::Cast(bytes)).is_ok()
     }
 }
 
-/// Starts the side that sends; its port.
-pub(crate) async fn serve() -> Result<u16, Failure> {
+/// Starts the source and returns its port.
+pub(crate) async fn serve() -> Result<u16, BoxError> {
     let (_server, port) = server("source").await?;
     Actor::spawn(None, Source, ()).await?;
     Ok(port)
@@ -143,76 +142,75 @@ pub(crate) async fn serve() -> Result<u16, Failure> {
 struct Collector;
 
 #[derive(Default)]
-struct Collected {
+struct CollectorState {
     streams: HashMap<u32, mpsc::UnboundedSender<Bytes>>,
     unacknowledged: u32,
 }
 
 impl Actor for Collector {
-    type Msg = Raw;
-    type State = Collected;
+    type Msg = RawMessage;
+    type State = CollectorState;
     type Arguments = ();
 
-    async fn pre_start(&self, myself: ActorRef<Raw>, (): ()) -> Result<Collected, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<RawMessage>, (): ()) -> Result<CollectorState, ActorProcessingErr> {
         pg::join(COLLECTOR.to_owned(), vec![myself.get_cell()]);
-        Ok(Collected::default())
+        Ok(CollectorState::default())
     }
 
-    async fn handle(&self, _: ActorRef<Raw>, message: Raw, state: &mut Collected) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, _: ActorRef<RawMessage>, message: RawMessage, state: &mut CollectorState) -> Result<(), ActorProcessingErr> {
         match message {
-            Raw::Register(stream, queue) => {
+            RawMessage::Register(stream, queue) => {
                 state.streams.insert(stream, queue);
             }
-            Raw::Cast(bytes) => {
+            RawMessage::Cast(bytes) => {
                 let (stream, payload) = bytes.split_first_chunk::<4>().ok_or("too short")?;
                 if let Some(queue) = state.streams.get(&u32::from_be_bytes(*stream)) {
                     queue.send(Bytes::copy_from_slice(payload))?;
                 }
                 state.unacknowledged += 1;
-                if state.unacknowledged == ACKNOWLEDGE {
+                if state.unacknowledged == ACK_INTERVAL {
                     state.unacknowledged = 0;
-                    member(SOURCE).ok_or("no source")?.cast(Raw::Cast(Vec::new()))?;
+                    first_member(SOURCE).ok_or("no source")?.cast(RawMessage::Cast(Vec::new()))?;
                 }
             }
-            Raw::Call(..) => {}
+            RawMessage::Call(..) => {}
         }
         Ok(())
     }
 }
 
-/// The side that opens.
 #[derive(Clone)]
-pub(crate) struct ActorsClient {
-    collector: ActorRef<Raw>,
-    source: ActorRef<Raw>,
+pub(crate) struct RactorClient {
+    collector: ActorRef<RawMessage>,
+    source: ActorRef<RawMessage>,
 }
 
-impl ActorsClient {
-    pub(crate) async fn connect(address: SocketAddr) -> Result<Self, Failure> {
+impl RactorClient {
+    pub(crate) async fn connect(address: SocketAddr) -> Result<Self, BoxError> {
         let (server, _port) = server("sink").await?;
-        let (collector, _running) = Actor::spawn(None, Collector, ()).await?;
+        let (collector, _join_handle) = Actor::spawn(None, Collector, ()).await?;
         client_connect(&server, address).await?;
-        wait_for(|| member(SOURCE).is_some(), "the other node's actor is known").await?;
-        // The other node must know the collector before the first plan comes.
-        let source = member(SOURCE).ok_or("gone")?;
+        wait_for(|| first_member(SOURCE).is_some(), "source actor is discovered").await?;
+        // The source must discover the collector before the first stream opens.
+        let source = first_member(SOURCE).ok_or("source actor disappeared")?;
         tokio::time::sleep(std::time::Duration::from_millis(300)).await;
         Ok(Self { collector, source })
     }
 }
 
-impl Client for ActorsClient {
+impl Client for RactorClient {
     type Rx = Receiver;
 
-    async fn open(&self, plan: Plan) -> Result<Receiver, Failure> {
+    async fn open(&self, spec: StreamSpec) -> Result<Receiver, BoxError> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        self.collector.cast(Raw::Register(plan.stream, sender))?;
-        self.source.cast(Raw::Cast(encode_plan(plan)))?;
+        self.collector.cast(RawMessage::Register(spec.stream, sender))?;
+        self.source.cast(RawMessage::Cast(encode_spec(spec)))?;
         Ok(Receiver(receiver))
     }
 
-    async fn call(&self, body: Vec<u8>) -> Result<Bytes, Failure> {
-        let limit = Some(std::time::Duration::from_secs(10));
-        match self.source.call(|reply| Raw::Call(body, reply), limit).await? {
+    async fn call(&self, body: Vec<u8>) -> Result<Bytes, BoxError> {
+        let timeout = Some(std::time::Duration::from_secs(10));
+        match self.source.call(|reply| RawMessage::Call(body, reply), timeout).await? {
             ractor::rpc::CallResult::Success(reply) => Ok(reply.into()),
             other => Err(format!("{other:?}").into()),
         }

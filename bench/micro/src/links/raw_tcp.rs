@@ -1,8 +1,8 @@
-//! The bare socket: length-delimited frames over one TCP connection, plain or under the mesh's TLS.
+//! Baseline transport: streams multiplexed over one TCP connection, with or without TLS.
 //!
-//! What a careful program would write by hand for many streams over one socket: `length u32 | stream u32 | kind u8 |
-//! payload`, one writer that drains what waits into one write of up to 64 KiB, one reader that takes whatever has
-//! arrived and hands each frame to its stream's queue. No credits, no cancel, no deadlines, no failures.
+//! Frames are `length u32 | stream u32 | kind u8 | payload`. One writer coalesces frames into 64
+//! KiB writes, and one reader dispatches them to per-stream queues. There is no flow control,
+//! cancellation, deadline or error reporting.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,70 +23,66 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
 use super::workload::Client;
-use super::workload::Counts;
-use super::workload::Failure;
-use super::workload::Plan;
+use super::workload::SinkStats;
+use super::workload::BoxError;
+use super::workload::StreamSpec;
 use super::workload::Rx;
 use super::workload::Tx;
-use super::workload::decode_plan;
-use super::workload::encode_plan;
+use super::workload::decode_spec;
+use super::workload::encode_spec;
 use super::workload::encode_token;
 use super::workload::produce;
 
-/// Frames that wait for the writer.
-const QUEUE: usize = 4096;
-/// Frames that wait for one reader.
-const WINDOW: usize = 64;
-/// Bytes put together in one write.
-const WRITE: usize = 64 << 10;
-/// The read buffer.
-const READ: usize = 256 << 10;
+const WRITE_QUEUE_FRAMES: usize = 4096;
+const STREAM_QUEUE_FRAMES: usize = 64;
+const WRITE_BATCH_BYTES: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 const OPEN: u8 = 1;
 const DATA: u8 = 2;
 const CALL: u8 = 3;
 const REPLY: u8 = 4;
-/// All streams' tokens come from one loop without tasks and queues.
+/// Requests all streams from a single loop, without tasks or queues.
 const LOOP: u8 = 5;
 
-struct Out {
+struct OutgoingFrame {
     stream: u32,
     kind: u8,
     payload: Vec<u8>,
 }
 
-fn put(out: &mut BytesMut, stream: u32, kind: u8, payload: &[u8]) {
+fn encode_frame(out: &mut BytesMut, stream: u32, kind: u8, payload: &[u8]) {
     out.put_u32(u32::try_from(5 + payload.len()).unwrap_or(u32::MAX));
     out.put_u32(stream);
     out.put_u8(kind);
     out.put_slice(payload);
 }
 
-async fn write(mut to: impl AsyncWrite + Unpin, mut queue: mpsc::Receiver<Out>) -> std::io::Result<()> {
-    let (mut waiting, mut out) = (Vec::with_capacity(1024), BytesMut::with_capacity(2 * WRITE));
-    while queue.recv_many(&mut waiting, 1024).await > 0 {
-        for Out { stream, kind, payload } in waiting.drain(..) {
-            put(&mut out, stream, kind, &payload);
-            if out.len() >= WRITE {
-                to.write_all(&out).await?;
+async fn write_loop(mut writer: impl AsyncWrite + Unpin, mut queue: mpsc::Receiver<OutgoingFrame>) -> std::io::Result<()> {
+    let (mut pending, mut out) = (Vec::with_capacity(1024), BytesMut::with_capacity(2 * WRITE_BATCH_BYTES));
+    while queue.recv_many(&mut pending, 1024).await > 0 {
+        for OutgoingFrame { stream, kind, payload } in pending.drain(..) {
+            encode_frame(&mut out, stream, kind, &payload);
+            if out.len() >= WRITE_BATCH_BYTES {
+                writer.write_all(&out).await?;
                 out.clear();
             }
         }
-        to.write_all(&out).await?;
-        to.flush().await?;
+        writer.write_all(&out).await?;
+        writer.flush().await?;
         out.clear();
     }
     Ok(())
 }
 
-struct Frames<R> {
-    from: R,
+struct FrameReader<R> {
+    reader: R,
     buffer: BytesMut,
 }
 
-impl<R: AsyncRead + Unpin> Frames<R> {
-    fn new(from: R) -> Self {
-        Self { from, buffer: BytesMut::with_capacity(READ) }
+impl<R: AsyncRead + Unpin> FrameReader<R> {
+    fn new(reader: R) -> Self {
+        Self { reader, buffer: BytesMut::with_capacity(READ_BUFFER_BYTES) }
     }
 
     /// Stream, kind and payload of the next frame; the payload is a slice of the read buffer.
@@ -101,42 +97,42 @@ impl<R: AsyncRead + Unpin> Frames<R> {
                     return Ok(Some((stream, kind, frame)));
                 }
             }
-            self.buffer.reserve(READ);
-            if self.from.read_buf(&mut self.buffer).await? == 0 {
+            self.buffer.reserve(READ_BUFFER_BYTES);
+            if self.reader.read_buf(&mut self.buffer).await? == 0 {
                 return Ok(None);
             }
         }
     }
 }
 
-/// The side that sends tokens and answers calls, for one connection.
+/// Runs the source side of one connection.
 pub(crate) async fn serve(
-    from: impl AsyncRead + Unpin + Send + 'static,
-    to: impl AsyncWrite + Unpin + Send + 'static,
-) -> Result<(), Failure> {
-    let (queue, waiting) = mpsc::channel(QUEUE);
+    reader: impl AsyncRead + Unpin + Send + 'static,
+    writer: impl AsyncWrite + Unpin + Send + 'static,
+) -> Result<(), BoxError> {
+    let (queue, pending) = mpsc::channel(WRITE_QUEUE_FRAMES);
     let mut tasks = tokio::task::JoinSet::new();
-    // The writer starts with the first frame, because a loop without tasks writes by itself.
-    let mut writer = Some((to, waiting));
-    let mut frames = Frames::new(from);
+    // Start the writer lazily, because `LOOP` mode writes to the socket directly.
+    let mut idle_writer = Some((writer, pending));
+    let mut frames = FrameReader::new(reader);
     while let Some((stream, kind, payload)) = frames.next().await? {
-        let (queue, plan) = (queue.clone(), decode_plan(&payload));
-        if let Some((to, waiting)) = writer.take() {
-            match plan {
-                Some(plan) if kind == LOOP => {
-                    tasks.spawn(async move { all_streams(to, plan).await.unwrap_or_default() })
+        let (queue, spec) = (queue.clone(), decode_spec(&payload));
+        if let Some((writer, pending)) = idle_writer.take() {
+            match spec {
+                Some(spec) if kind == LOOP => {
+                    tasks.spawn(async move { produce_all_streams(writer, spec).await.unwrap_or_default() })
                 }
-                _ => tasks.spawn(async move { write(to, waiting).await.unwrap_or_default() }),
+                _ => tasks.spawn(async move { write_loop(writer, pending).await.unwrap_or_default() }),
             };
         }
-        match (kind, plan) {
-            (OPEN, Some(plan)) => {
-                tasks.spawn(produce(Sender { stream, queue }, plan));
+        match (kind, spec) {
+            (OPEN, Some(spec)) => {
+                tasks.spawn(produce(Sender { stream, queue }, spec));
             }
             (CALL, _) => {
-                // A task each, as every handler has one.
+                // Spawn one task per call, as the mesh does.
                 tasks.spawn(async move {
-                    let reply = Out { stream, kind: REPLY, payload: payload.to_vec() };
+                    let reply = OutgoingFrame { stream, kind: REPLY, payload: payload.to_vec() };
                     queue.send(reply).await.unwrap_or_default();
                 });
             }
@@ -147,15 +143,15 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-async fn all_streams(mut to: impl AsyncWrite + Unpin, plan: Plan) -> std::io::Result<()> {
-    let (mut out, mut payload) = (BytesMut::with_capacity(2 * WRITE), Vec::new());
+async fn produce_all_streams(mut writer: impl AsyncWrite + Unpin, spec: StreamSpec) -> std::io::Result<()> {
+    let (mut out, mut payload) = (BytesMut::with_capacity(2 * WRITE_BATCH_BYTES), Vec::new());
     for index in 0.. {
-        for stream in 0..plan.streams {
+        for stream in 0..spec.streams {
             payload.clear();
             encode_token(index, &mut payload);
-            put(&mut out, stream, DATA, &payload);
-            if out.len() >= WRITE {
-                to.write_all(&out).await?;
+            encode_frame(&mut out, stream, DATA, &payload);
+            if out.len() >= WRITE_BATCH_BYTES {
+                writer.write_all(&out).await?;
                 out.clear();
             }
         }
@@ -165,55 +161,54 @@ async fn all_streams(mut to: impl AsyncWrite + Unpin, plan: Plan) -> std::io::Re
 
 struct Sender {
     stream: u32,
-    queue: mpsc::Sender<Out>,
+    queue: mpsc::Sender<OutgoingFrame>,
 }
 
 impl Tx for Sender {
     async fn send(&mut self, payload: Vec<u8>) -> bool {
-        self.queue.send(Out { stream: self.stream, kind: DATA, payload }).await.is_ok()
+        self.queue.send(OutgoingFrame { stream: self.stream, kind: DATA, payload }).await.is_ok()
     }
 }
 
 #[derive(Default)]
-struct Table {
+struct DispatchTable {
     streams: HashMap<u32, mpsc::Sender<Bytes>>,
     calls: HashMap<u32, oneshot::Sender<Bytes>>,
 }
 
-/// The side that opens.
 #[derive(Clone)]
-pub(crate) struct BareClient {
-    queue: mpsc::Sender<Out>,
-    table: Arc<Mutex<Table>>,
-    next: Arc<AtomicU32>,
+pub(crate) struct RawTcpClient {
+    queue: mpsc::Sender<OutgoingFrame>,
+    table: Arc<Mutex<DispatchTable>>,
+    next_call_id: Arc<AtomicU32>,
 }
 
-impl BareClient {
+impl RawTcpClient {
     pub(crate) fn new(
-        from: impl AsyncRead + Unpin + Send + 'static,
-        to: impl AsyncWrite + Unpin + Send + 'static,
+        reader: impl AsyncRead + Unpin + Send + 'static,
+        writer: impl AsyncWrite + Unpin + Send + 'static,
     ) -> Self {
-        let (queue, waiting) = mpsc::channel(QUEUE);
-        tokio::spawn(async move { write(to, waiting).await.unwrap_or_default() });
-        let table = Arc::new(Mutex::new(Table::default()));
+        let (queue, pending) = mpsc::channel(WRITE_QUEUE_FRAMES);
+        tokio::spawn(async move { write_loop(writer, pending).await.unwrap_or_default() });
+        let table = Arc::new(Mutex::new(DispatchTable::default()));
         let shared = table.clone();
         tokio::spawn(async move {
-            dispatch(Frames::new(from), &shared).await.unwrap_or_default();
+            dispatch(FrameReader::new(reader), &shared).await.unwrap_or_default();
         });
-        Self { queue, table, next: Arc::default() }
+        Self { queue, table, next_call_id: Arc::default() }
     }
 
-    fn table(&self) -> std::sync::MutexGuard<'_, Table> {
+    fn table(&self) -> std::sync::MutexGuard<'_, DispatchTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn send(&self, stream: u32, kind: u8, payload: Vec<u8>) -> Result<(), Failure> {
-        self.queue.send(Out { stream, kind, payload }).await.map_err(|_| "the connection is gone".into())
+    async fn send(&self, stream: u32, kind: u8, payload: Vec<u8>) -> Result<(), BoxError> {
+        self.queue.send(OutgoingFrame { stream, kind, payload }).await.map_err(|_| "connection closed".into())
     }
 }
 
-async fn dispatch(mut frames: Frames<impl AsyncRead + Unpin>, table: &Mutex<Table>) -> Result<(), Failure> {
-    // Its own copy of where each stream's frames go: no lock for a frame.
+async fn dispatch(mut frames: FrameReader<impl AsyncRead + Unpin>, table: &Mutex<DispatchTable>) -> Result<(), BoxError> {
+    // A local copy of the table avoids locking for every frame.
     let mut streams: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
     while let Some((stream, kind, payload)) = frames.next().await? {
         if kind == REPLY {
@@ -227,24 +222,24 @@ async fn dispatch(mut frames: Frames<impl AsyncRead + Unpin>, table: &Mutex<Tabl
             let table = table.lock().unwrap_or_else(PoisonError::into_inner);
             streams.extend(table.streams.get(&stream).map(|queue| (stream, queue.clone())));
         }
-        streams.get(&stream).ok_or("a token of no stream")?.send(payload).await?;
+        streams.get(&stream).ok_or("frame for unknown stream")?.send(payload).await?;
     }
     Ok(())
 }
 
-impl Client for BareClient {
+impl Client for RawTcpClient {
     type Rx = Receiver;
 
-    async fn open(&self, plan: Plan) -> Result<Receiver, Failure> {
-        let (sender, receiver) = mpsc::channel(WINDOW);
-        self.table().streams.insert(plan.stream, sender);
-        self.send(plan.stream, OPEN, encode_plan(plan)).await?;
+    async fn open(&self, spec: StreamSpec) -> Result<Receiver, BoxError> {
+        let (sender, receiver) = mpsc::channel(STREAM_QUEUE_FRAMES);
+        self.table().streams.insert(spec.stream, sender);
+        self.send(spec.stream, OPEN, encode_spec(spec)).await?;
         Ok(Receiver(receiver))
     }
 
-    async fn call(&self, body: Vec<u8>) -> Result<Bytes, Failure> {
+    async fn call(&self, body: Vec<u8>) -> Result<Bytes, BoxError> {
         let (sender, receiver) = oneshot::channel();
-        let call = self.next.fetch_add(1, Ordering::Relaxed);
+        let call = self.next_call_id.fetch_add(1, Ordering::Relaxed);
         self.table().calls.insert(call, sender);
         self.send(call, CALL, body).await?;
         Ok(receiver.await?)
@@ -259,20 +254,20 @@ impl Rx for Receiver {
     }
 }
 
-/// Reads and counts all streams' tokens in one loop: what a socket can do when nobody is behind it.
-pub(crate) async fn count_all(
-    from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    plan: Plan,
-    counts: Arc<Counts>,
-) -> Result<(), Failure> {
+/// Reads all streams in a single loop, giving an upper bound on socket throughput.
+pub(crate) async fn consume_all_streams(
+    reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
+    spec: StreamSpec,
+    stats: Arc<SinkStats>,
+) -> Result<(), BoxError> {
     let mut out = BytesMut::new();
-    put(&mut out, 0, LOOP, &encode_plan(plan));
-    to.write_all(&out).await?;
-    to.flush().await?;
-    let mut frames = Frames::new(from);
+    encode_frame(&mut out, 0, LOOP, &encode_spec(spec));
+    writer.write_all(&out).await?;
+    writer.flush().await?;
+    let mut frames = FrameReader::new(reader);
     while let Some((stream, _, payload)) = frames.next().await? {
-        counts.took(stream, &payload);
+        stats.record_frame(stream, &payload);
     }
     Ok(())
 }

@@ -1,94 +1,92 @@
-//! The replay programs' command line: `MODE LOG [--threads N] [--rate R]`, one JSON line as the answer.
-//!
-//! Called by both replay programs. Standard library alone.
+//! Command line shared by the replay binaries: `MODE LOG [--threads N] [--rate R]`.
 
 use std::fs::File;
 use std::io::BufReader;
 
 use super::replay;
-use super::replay::Subject;
+use super::replay::IndexUnderTest;
 use super::replay::quantile;
-use super::operation_log::Log;
+use super::operation_log::OperationLog;
 
-/// What to replay and how.
+/// A parsed replay command.
 #[derive(Debug, Clone)]
-pub struct Command {
+pub struct ReplayCommand {
     /// `closed`, `apply`, `paced`, `rest`, `order`, `memory` or `check`.
     pub mode: String,
-    /// The log.
-    pub log: Log,
+    /// The operations to replay.
+    pub log: OperationLog,
     /// Threads that apply events.
     pub threads: usize,
     /// Block operations per second, for `paced`.
     pub rate: f64,
 }
 
-impl Command {
-    /// Reads it from the arguments after the program's name.
+impl ReplayCommand {
+    /// Parses the arguments, excluding the binary name, and loads the log.
     ///
     /// # Errors
-    /// What is wrong with them, in words.
+    /// Fails if an argument is invalid or the log cannot be read.
     pub fn parse(arguments: &[String]) -> Result<Self, String> {
         let [mode, path, options @ ..] = arguments else {
             return Err("usage: closed|apply|paced|rest|order|memory|check LOG [--threads N] [--rate R]".to_owned());
         };
-        let option = |name: &str, default: f64| match options.iter().position(|word| word == name) {
+        let option = |name: &str, default: f64| match options.iter().position(|arg| arg == name) {
             None => Ok(default),
-            Some(at) => options.get(at + 1).and_then(|word| word.parse().ok()).ok_or(format!("{name} wants a number")),
+            Some(position) => options.get(position + 1).and_then(|arg| arg.parse().ok()).ok_or(format!("{name} must be a number")),
         };
         let (threads, rate) = (option("--threads", 1.0)? as usize, option("--rate", 1e7)?);
         let file = File::open(path).map_err(|error| format!("{path}: {error}"))?;
-        let log = Log::read(&mut BufReader::new(file)).map_err(|error| format!("{path}: {error}"))?;
+        let log = OperationLog::read(&mut BufReader::new(file)).map_err(|error| format!("{path}: {error}"))?;
         Ok(Self { mode: mode.clone(), log, threads: threads.max(1), rate })
     }
 
-    /// Runs it; the answer as JSON.
+    /// Runs the replay and returns the results as one line of JSON.
     ///
     /// # Errors
-    /// An unknown mode.
-    pub fn run<S: Subject>(&self, make: impl FnOnce() -> S) -> Result<String, String> {
+    /// Fails if the mode is unknown.
+    pub fn run<S: IndexUnderTest>(&self, make_index: impl FnOnce() -> S) -> Result<String, String> {
         let log = &self.log;
-        let lookups = |sorted: &[u64]| {
-            let at = |share| quantile(sorted, share) as f64 / 1e3;
-            format!("\"p50_us\":{:.3},\"p99_us\":{:.3},\"p999_us\":{:.3}", at(0.5), at(0.99), at(0.999))
+        let format_latencies = |sorted: &[u64]| {
+            let quantile_us = |fraction| quantile(sorted, fraction) as f64 / 1e3;
+            format!("\"p50_us\":{:.3},\"p99_us\":{:.3},\"p999_us\":{:.3}", quantile_us(0.5), quantile_us(0.99), quantile_us(0.999))
         };
         Ok(match self.mode.as_str() {
             mode @ ("closed" | "apply") => {
-                let took = replay::closed(&mut make(), log, mode == "closed");
-                let rate = took.blocks as f64 / took.elapsed.as_secs_f64();
-                let (elapsed, over) = (took.elapsed.as_secs_f64(), took.handed_over.as_secs_f64());
-                let (blocks, cpu) = (took.blocks, took.cpu.as_secs_f64());
-                let each = cpu * 1e9 / blocks.max(1) as f64;
+                let result = replay::run_closed_loop(&mut make_index(), log, mode == "closed");
+                let rate = result.blocks as f64 / result.elapsed.as_secs_f64();
+                let (elapsed, enqueue_seconds) = (result.elapsed.as_secs_f64(), result.enqueue_time.as_secs_f64());
+                let (blocks, cpu) = (result.blocks, result.cpu.as_secs_f64());
+                let cpu_ns_per_block = cpu * 1e9 / blocks.max(1) as f64;
                 format!(
-                    "{{\"block_ops\":{blocks},\"seconds\":{elapsed:.4},\"handed_over\":{over:.4},\"rate\":{rate:.0},\
-                     \"cpu_ns_per_block\":{each:.2}}}"
+                    "{{\"block_ops\":{blocks},\"seconds\":{elapsed:.4},\"handed_over\":{enqueue_seconds:.4},\"rate\":{rate:.0},\
+                     \"cpu_ns_per_block\":{cpu_ns_per_block:.2}}}"
                 )
             }
             "paced" => {
-                let saw = replay::paced(&mut make(), log, self.rate);
-                let (behind, drain) = (saw.behind.as_secs_f64() * 1e3, saw.drain.as_secs_f64() * 1e3);
-                format!("{{{},\"behind_ms\":{behind:.3},\"drain_ms\":{drain:.3}}}", lookups(&saw.lookups))
+                let result = replay::run_paced(&mut make_index(), log, self.rate);
+                let (lag, drain) = (result.lag.as_secs_f64() * 1e3, result.drain.as_secs_f64() * 1e3);
+                format!("{{{},\"behind_ms\":{lag:.3},\"drain_ms\":{drain:.3}}}", format_latencies(&result.lookups))
             }
             "rest" => {
-                let mut subject = make();
-                replay::closed(&mut subject, log, false);
-                let (sorted, all) = replay::at_rest(&mut subject, log);
-                let rate = sorted.len() as f64 / all.as_secs_f64();
-                format!("{{{},\"lookups_per_s\":{rate:.0}}}", lookups(&sorted))
+                let mut index = make_index();
+                replay::run_closed_loop(&mut index, log, false);
+                let (sorted, total) = replay::run_idle_lookups(&mut index, log);
+                let rate = sorted.len() as f64 / total.as_secs_f64();
+                format!("{{{},\"lookups_per_s\":{rate:.0}}}", format_latencies(&sorted))
             }
-            "order" => format!("{{{}}}", lookups(&replay::in_order(&mut make(), log))),
+            "order" => format!("{{{}}}", format_latencies(&replay::run_in_order(&mut make_index(), log))),
             "memory" => {
-                let memory = replay::memory(make, log);
+                let memory = replay::measure_memory(make_index, log);
                 format!(
                     "{{\"before\":{:.1},\"pairs_before\":{},\"after\":{:.1},\"pairs_after\":{}}}",
                     memory.before.0, memory.before.1, memory.after.0, memory.after.1
                 )
             }
             "check" => {
-                let (asked, wrong) = replay::check(&mut make(), log, 2_000);
-                format!("{{\"asked\":{asked},\"wrong\":{wrong}}}")
+                let (checked, mismatches) = replay::check(&mut make_index(), log, 2_000);
+                format!("{{\"asked\":{checked},\"wrong\":{mismatches}}}")
             }
-            mode => return Err(format!("no mode {mode}")),
+            mode => return Err(format!("unknown mode {mode}")),
         })
     }
 }

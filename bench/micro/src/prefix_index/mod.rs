@@ -1,7 +1,7 @@
-//! The prefix index measured: a recorded operation log, replayed alike on ours and on a peer's.
+//! Prefix index benchmark, which replays a recorded operation log.
 //!
-//! `command`, `cpu`, `drive`, `heap`, `log` and `oracle` use the standard library alone: the peer's replay program, a workspace of its
-//! own, takes the same files in, so that both are timed by the same code.
+//! `bench/peers/dynamo-index` includes all modules except `record` and `starling_index` by path, so
+//! that the same code times both indexes. Those modules must depend only on `std`.
 
 pub mod command;
 pub mod cpu;

@@ -1,7 +1,7 @@
-//! The operation log: what an index is asked and told, recorded once and replayed by every index alike.
+//! A recorded sequence of index lookups and KV events, and its file format.
 //!
-//! A block is a number here; equal numbers are equal blocks after equal prefixes. Each index makes its own hashes of
-//! them. Called by the recorder and by both replay programs, so this file uses the standard library alone.
+//! A block ID identifies a block's content together with its prefix. Each index derives its own
+//! hashes from the IDs.
 
 use std::io;
 use std::io::Read;
@@ -11,34 +11,34 @@ use std::ops::Range;
 /// First bytes of a log file.
 const MAGIC: u64 = 0x3130_474f_4c58_4449;
 
-/// One operation. Ranges are into [`Log::blocks`].
+/// An index operation. Ranges refer to [`OperationLog::blocks`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Which workers hold how much of this chain?
+    /// Looks up each worker's overlap with a prompt.
     Find {
-        /// The chain.
+        /// The prompt's blocks.
         chain: Range<usize>,
     },
     /// A worker stored a chain.
     Store {
-        /// Which worker.
+        /// Worker index.
         worker: u32,
         /// The block before the chain, `None` at the beginning of a prompt.
         parent: Option<u32>,
-        /// The chain.
+        /// The stored blocks, in prefix order.
         chain: Range<usize>,
     },
     /// A worker removed blocks.
     Remove {
-        /// Which worker.
+        /// Worker index.
         worker: u32,
-        /// They, in the order of removal.
+        /// The blocks, in eviction order.
         blocks: Range<usize>,
     },
 }
 
 impl Op {
-    /// Blocks it is about: what a rate of block operations counts.
+    /// Returns the number of blocks. Throughput is measured in these block operations.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -47,33 +47,33 @@ impl Op {
         }
     }
 
-    /// True when it is about no block.
+    /// Returns whether the operation has no blocks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// See the module.
+/// A replayable sequence of index operations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Log {
-    /// Workers are numbered from 0 up to this.
+pub struct OperationLog {
+    /// Number of workers.
     pub workers: u32,
-    /// In their order.
+    /// Operations in replay order.
     pub ops: Vec<Op>,
-    /// What the ranges point into.
+    /// Block IDs of all operations, concatenated.
     pub blocks: Vec<u32>,
 }
 
-impl Log {
-    /// Appends blocks and gives their range.
+impl OperationLog {
+    /// Appends blocks and returns their range.
     pub fn push_blocks(&mut self, blocks: impl IntoIterator<Item = u32>) -> Range<usize> {
-        let begin = self.blocks.len();
+        let start = self.blocks.len();
         self.blocks.extend(blocks);
-        begin..self.blocks.len()
+        start..self.blocks.len()
     }
 
-    /// (blocks queried, stored, removed).
+    /// Returns the numbers of blocks queried, stored and removed.
     #[must_use]
     pub fn totals(&self) -> (usize, usize, usize) {
         let mut totals = (0, 0, 0);
@@ -87,14 +87,14 @@ impl Log {
         totals
     }
 
-    /// Writes it down.
+    /// Serializes the log.
     ///
     /// # Errors
-    /// What the writer says.
-    pub fn write(&self, to: &mut impl Write) -> io::Result<()> {
-        let mut word = |value: u64| to.write_all(&value.to_le_bytes());
+    /// Propagates I/O errors.
+    pub fn write(&self, writer: &mut impl Write) -> io::Result<()> {
+        let mut write_u64 = |value: u64| writer.write_all(&value.to_le_bytes());
         for value in [MAGIC, u64::from(self.workers), self.ops.len() as u64, self.blocks.len() as u64] {
-            word(value)?;
+            write_u64(value)?;
         }
         for op in &self.ops {
             let (kind, worker, parent, range) = match op {
@@ -102,49 +102,49 @@ impl Log {
                 Op::Store { worker, parent, chain } => (1, *worker, *parent, chain),
                 Op::Remove { worker, blocks } => (2, *worker, None, blocks),
             };
-            word(kind)?;
-            word(u64::from(worker))?;
-            word(parent.map_or(u64::MAX, u64::from))?;
-            word(range.start as u64)?;
-            word(range.end as u64)?;
+            write_u64(kind)?;
+            write_u64(u64::from(worker))?;
+            write_u64(parent.map_or(u64::MAX, u64::from))?;
+            write_u64(range.start as u64)?;
+            write_u64(range.end as u64)?;
         }
-        self.blocks.iter().try_for_each(|block| to.write_all(&block.to_le_bytes()))
+        self.blocks.iter().try_for_each(|block| writer.write_all(&block.to_le_bytes()))
     }
 
-    /// Reads what [`Self::write`] wrote.
+    /// Deserializes a log written by [`Self::write`].
     ///
     /// # Errors
-    /// What the reader says, or that this is not a log.
-    pub fn read(from: &mut impl Read) -> io::Result<Self> {
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, "not an operation log");
-        let mut word = || {
+    /// Fails on I/O errors or malformed input.
+    pub fn read(reader: &mut impl Read) -> io::Result<Self> {
+        let invalid = || io::Error::new(io::ErrorKind::InvalidData, "not an operation log");
+        let mut read_u64 = || {
             let mut bytes = [0; 8];
-            from.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+            reader.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
         };
-        let small = |value: u64| u32::try_from(value).map_err(|_| wrong());
-        if word()? != MAGIC {
-            return Err(wrong());
+        let to_u32 = |value: u64| u32::try_from(value).map_err(|_| invalid());
+        if read_u64()? != MAGIC {
+            return Err(invalid());
         }
-        let (workers, ops, blocks) = (small(word()?)?, word()? as usize, word()? as usize);
+        let (workers, ops, blocks) = (to_u32(read_u64()?)?, read_u64()? as usize, read_u64()? as usize);
         let mut log = Self { workers, ops: Vec::with_capacity(ops), blocks: Vec::with_capacity(blocks) };
         for _ in 0..ops {
-            let (kind, worker, parent) = (word()?, small(word()?)?, word()?);
-            let range = word()? as usize..word()? as usize;
+            let (kind, worker, parent) = (read_u64()?, to_u32(read_u64()?)?, read_u64()?);
+            let range = read_u64()? as usize..read_u64()? as usize;
             log.ops.push(match kind {
                 0 => Op::Find { chain: range },
                 1 => Op::Store { worker, parent: u32::try_from(parent).ok(), chain: range },
                 2 => Op::Remove { worker, blocks: range },
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             });
         }
         let mut bytes = vec![0; blocks * 4];
-        from.read_exact(&mut bytes)?;
-        log.blocks.extend(bytes.chunks_exact(4).map(|four| u32::from_le_bytes([four[0], four[1], four[2], four[3]])));
+        reader.read_exact(&mut bytes)?;
+        log.blocks.extend(bytes.chunks_exact(4).map(|chunk| u32::from_le_bytes([chunk[0], chunk[1], chunk[2], chunk[3]])));
         Ok(log)
     }
 }
 
-/// A number that looks random, of another one: for hashes made of block numbers.
+/// Hashes a block ID with SplitMix64.
 #[must_use]
 pub fn mix(seed: u64, value: u32) -> u64 {
     let mut x = seed.wrapping_add(u64::from(value).wrapping_mul(0x9e37_79b9_7f4a_7c15));

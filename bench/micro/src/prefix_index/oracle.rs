@@ -1,51 +1,49 @@
-//! What each worker really holds: a set per worker and nothing clever.
-//!
-//! Called by the replay's check. Standard library alone.
+//! Reference index for checking lookup results.
 
 use std::collections::HashSet;
 
-use super::operation_log::Log;
+use super::operation_log::OperationLog;
 use super::operation_log::Op;
 
-/// See the module.
+/// A naive index with one block set per worker.
 #[derive(Debug)]
 pub struct Oracle {
-    holds: Vec<HashSet<u32>>,
+    worker_blocks: Vec<HashSet<u32>>,
 }
 
 impl Oracle {
-    /// Workers that hold nothing.
+    /// Creates an empty index.
     #[must_use]
     pub fn new(workers: u32) -> Self {
-        Self { holds: vec![HashSet::new(); workers as usize] }
+        Self { worker_blocks: vec![HashSet::new(); workers as usize] }
     }
 
-    /// Follows an operation.
-    pub fn apply(&mut self, log: &Log, op: &Op) {
+    /// Applies a store or removal. Ignores lookups.
+    pub fn apply(&mut self, log: &OperationLog, op: &Op) {
         match op {
             Op::Find { .. } => {}
             Op::Store { worker, chain, .. } => {
-                self.holds[*worker as usize].extend(&log.blocks[chain.clone()]);
+                self.worker_blocks[*worker as usize].extend(&log.blocks[chain.clone()]);
             }
             Op::Remove { worker, blocks } => {
                 for block in &log.blocks[blocks.clone()] {
-                    self.holds[*worker as usize].remove(block);
+                    self.worker_blocks[*worker as usize].remove(block);
                 }
             }
         }
     }
 
-    /// (worker, leading blocks it holds) of each worker that holds the first block, by worker.
+    /// Returns `(worker, matched prefix blocks)` for each worker with a match, sorted by worker.
     #[must_use]
     pub fn scores(&self, chain: &[u32]) -> Vec<(u32, u32)> {
-        let depth = |held: &HashSet<u32>| chain.iter().take_while(|block| held.contains(block)).count() as u32;
-        let all = self.holds.iter().enumerate().map(|(worker, held)| (worker as u32, depth(held)));
-        all.filter(|(_, depth)| *depth > 0).collect()
+        let depth = |cached: &HashSet<u32>| chain.iter().take_while(|block| cached.contains(block)).count() as u32;
+        let depths = self.worker_blocks.iter().enumerate().map(|(worker, cached)| (worker as u32, depth(cached)));
+        depths.filter(|(_, depth)| *depth > 0).collect()
     }
 
-    /// (worker, block) pairs.
+    /// Returns the number of `(worker, block)` pairs.
     #[must_use]
     pub fn memberships(&self) -> usize {
-        self.holds.iter().map(HashSet::len).sum()
+        self.worker_blocks.iter().map(HashSet::len).sum()
     }
 }

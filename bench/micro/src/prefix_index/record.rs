@@ -1,8 +1,7 @@
-//! Makes an operation log of a request trace: mock workers with an LRU cache of blocks each, as an engine keeps one.
+//! Converts a request trace into an operation log by simulating workers with LRU block caches.
 //!
-//! Called by `index record`. A request goes to the worker that holds most of its prefix, unless that one has been given too much;
-//! the choice is made here once, so that every index is asked and told the same. Events as of a paged engine:
-//! what must make room is removed, tails of old prompts first, then what is new is stored.
+//! Routing is decided at record time, so every index replays identical operations. As in a paged
+//! engine, evictions precede stores and remove the tails of old prompts first.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -10,104 +9,103 @@ use std::io::BufRead;
 
 use serde::Deserialize;
 
-use super::operation_log::Log;
+use super::operation_log::OperationLog;
 use super::operation_log::Op;
 
-/// Tokens of a block in the trace.
-const TRACE_BLOCK: u32 = 512;
+/// Tokens per block in the trace.
+const TRACE_BLOCK_SIZE: u32 = 512;
 
-/// How to make a log.
+/// Parameters of the simulated workers.
 #[derive(Debug, Clone, Copy)]
-pub struct Recording {
-    /// Mock workers.
+pub struct RecordConfig {
+    /// Number of workers.
     pub workers: u32,
-    /// Blocks of each one's cache; 0 for one that is never full.
+    /// Cache capacity per worker in blocks, or 0 for unlimited.
     pub cache_blocks: usize,
-    /// Tokens of a block.
-    pub block_tokens: u32,
+    /// Tokens per block.
+    pub block_size: u32,
 }
 
 #[derive(Debug, Deserialize)]
-struct Request {
+struct TraceRequest {
     hash_ids: Vec<u32>,
 }
 
-/// Reads a trace in Mooncake's format and makes its log.
+/// Builds a log from a trace in Mooncake format.
 ///
 /// # Errors
-/// A line that cannot be read, with its number.
-pub fn record(trace: impl BufRead, how: Recording) -> Result<Log, String> {
-    let mut log = Log { workers: how.workers, ..Log::default() };
-    let mut workers: Vec<Mock> = (0..how.workers).map(|_| Mock::default()).collect();
-    let most = if how.cache_blocks == 0 { usize::MAX } else { how.cache_blocks };
-    for (number, line) in trace.lines().enumerate() {
-        let wrong = |error: &dyn std::fmt::Display| format!("line {}: {error}", number + 1);
-        let line = line.map_err(|error| wrong(&error))?;
-        let request: Request = serde_json::from_str(&line).map_err(|error| wrong(&error))?;
-        let parts = TRACE_BLOCK / how.block_tokens;
+/// Fails if a line cannot be read or parsed.
+pub fn record(trace: impl BufRead, config: RecordConfig) -> Result<OperationLog, String> {
+    let mut log = OperationLog { workers: config.workers, ..OperationLog::default() };
+    let mut workers: Vec<MockWorker> = (0..config.workers).map(|_| MockWorker::default()).collect();
+    let capacity = if config.cache_blocks == 0 { usize::MAX } else { config.cache_blocks };
+    for (line_index, line) in trace.lines().enumerate() {
+        let line_error = |error: &dyn std::fmt::Display| format!("line {}: {error}", line_index + 1);
+        let line = line.map_err(|error| line_error(&error))?;
+        let request: TraceRequest = serde_json::from_str(&line).map_err(|error| line_error(&error))?;
+        let parts = TRACE_BLOCK_SIZE / config.block_size;
         let chain: Vec<u32> =
             request.hash_ids.iter().flat_map(|id| (0..parts).map(move |part| id * parts + part)).collect();
         let range = log.push_blocks(chain.iter().copied());
         log.ops.push(Op::Find { chain: range });
-        let worker = choose(&workers, &chain);
-        let chain = &chain[..chain.len().min(most)];
-        let (stored, removed) = workers[worker].take(chain, most);
+        let worker = select_worker(&workers, &chain);
+        let chain = &chain[..chain.len().min(capacity)];
+        let (cached, removed) = workers[worker].serve(chain, capacity);
         let worker = worker as u32;
         if !removed.is_empty() {
             let blocks = log.push_blocks(removed);
             log.ops.push(Op::Remove { worker, blocks });
         }
-        if stored < chain.len() {
-            let parent = stored.checked_sub(1).map(|at| chain[at]);
-            let chain = log.push_blocks(chain[stored..].iter().copied());
+        if cached < chain.len() {
+            let parent = cached.checked_sub(1).map(|index| chain[index]);
+            let chain = log.push_blocks(chain[cached..].iter().copied());
             log.ops.push(Op::Store { worker, parent, chain });
         }
     }
     Ok(log)
 }
 
-/// The worker that holds most of the chain, less a share of what it was given beyond the one that was given least.
-fn choose(workers: &[Mock], chain: &[u32]) -> usize {
-    let least = workers.iter().map(|worker| worker.given).min().unwrap_or(0);
-    let score = |worker: &Mock| worker.hit(chain) as i64 - ((worker.given - least) / 8) as i64;
-    let best = workers.iter().enumerate().max_by_key(|(at, worker)| (score(worker), std::cmp::Reverse(*at)));
-    best.map_or(0, |(at, _)| at)
+/// Picks the worker with the highest prefix overlap minus a load imbalance penalty.
+fn select_worker(workers: &[MockWorker], chain: &[u32]) -> usize {
+    let min_computed = workers.iter().map(|worker| worker.computed_blocks).min().unwrap_or(0);
+    let score = |worker: &MockWorker| worker.cached_blocks(chain) as i64 - ((worker.computed_blocks - min_computed) / 8) as i64;
+    let best = workers.iter().enumerate().max_by_key(|(index, worker)| (score(worker), std::cmp::Reverse(*index)));
+    best.map_or(0, |(index, _)| index)
 }
 
-/// A worker's cache: blocks by when they were used last.
+/// A worker with an LRU block cache.
 #[derive(Debug, Default)]
-struct Mock {
-    used: HashMap<u32, u64>,
-    order: BTreeMap<u64, u32>,
+struct MockWorker {
+    last_used: HashMap<u32, u64>,
+    lru_order: BTreeMap<u64, u32>,
     clock: u64,
-    /// Blocks it computed so far.
-    given: usize,
+    computed_blocks: usize,
 }
 
-impl Mock {
-    fn hit(&self, chain: &[u32]) -> usize {
-        chain.iter().take_while(|block| self.used.contains_key(block)).count()
+impl MockWorker {
+    fn cached_blocks(&self, chain: &[u32]) -> usize {
+        chain.iter().take_while(|block| self.last_used.contains_key(block)).count()
     }
 
-    /// Serves a request: how much of it was there, and what went to make room.
-    fn take(&mut self, chain: &[u32], most: usize) -> (usize, Vec<u32>) {
-        let hit = self.hit(chain);
-        // Its own blocks are in use while it runs; its tail leaves before its head later.
+    /// Caches a prompt. Returns the number of blocks already cached, and the evicted blocks.
+    fn serve(&mut self, chain: &[u32], capacity: usize) -> (usize, Vec<u32>) {
+        let cached_blocks = self.cached_blocks(chain);
+        // Touch the blocks in reverse, so that the tail is evicted before the head.
         for block in chain.iter().rev() {
             self.clock += 1;
-            if let Some(old) = self.used.insert(*block, self.clock) {
-                self.order.remove(&old);
+            if let Some(old) = self.last_used.insert(*block, self.clock) {
+                self.lru_order.remove(&old);
             }
-            self.order.insert(self.clock, *block);
+            self.lru_order.insert(self.clock, *block);
         }
         let mut removed = Vec::new();
-        while self.used.len() > most {
-            let Some((_, block)) = self.order.pop_first() else { break };
-            self.used.remove(&block);
+        while self.last_used.len() > capacity {
+            let Some((_, block)) = self.lru_order.pop_first() else { break };
+            self.last_used.remove(&block);
             removed.push(block);
         }
-        self.given += chain.len() - hit;
-        (hit, removed)
+        self.computed_blocks += chain.len() - cached_blocks;
+        (cached_blocks, removed)
     }
 }
 
@@ -116,22 +114,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recorded_log_reads_back_and_its_removals_keep_the_cache_size() {
+    fn log_round_trips_and_respects_cache_capacity() {
         let trace: String = (0..60u32)
             .map(|n| format!("{{\"timestamp\":0,\"hash_ids\":[0,{},{}]}}\n", n % 7 + 1, n % 23 + 10))
             .collect();
-        let how = Recording { workers: 2, cache_blocks: 300, block_tokens: 16 };
-        let log = record(trace.as_bytes(), how).expect("a trace");
+        let config = RecordConfig { workers: 2, cache_blocks: 300, block_size: 16 };
+        let log = record(trace.as_bytes(), config).expect("a trace");
         let mut bytes = Vec::new();
         log.write(&mut bytes).expect("written");
-        assert_eq!(Log::read(&mut bytes.as_slice()).expect("read"), log);
+        assert_eq!(OperationLog::read(&mut bytes.as_slice()).expect("read"), log);
         let mut oracle = crate::prefix_index::oracle::Oracle::new(2);
         for op in &log.ops {
             oracle.apply(&log, op);
         }
         assert!(oracle.memberships() <= 600);
-        let (found, stored, removed) = log.totals();
-        assert_eq!(found, 60 * 96);
+        let (queried, stored, removed) = log.totals();
+        assert_eq!(queried, 60 * 96);
         assert_eq!(stored - removed, oracle.memberships());
         assert!(removed > 0);
     }

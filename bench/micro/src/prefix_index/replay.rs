@@ -1,7 +1,7 @@
-//! Replays an operation log on one index and times it; the same code for ours and for a peer's.
+//! Replays an operation log against an index and measures it.
 //!
-//! One thread asks and hands over the events, as a router does; the index applies them on its own threads. The time
-//! ends when the last event has been applied. Standard library alone.
+//! As in a router, one thread performs lookups and enqueues events, which the index applies on its
+//! own threads.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -9,179 +9,181 @@ use std::time::Instant;
 
 use super::cpu;
 use super::heap::live_bytes;
-use super::operation_log::Log;
+use super::operation_log::OperationLog;
 use super::operation_log::Op;
 use super::oracle::Oracle;
 
-/// An index as the replay sees it.
-pub trait Subject {
-    /// An event, ready to be handed over.
+/// Adapter for an index implementation.
+pub trait IndexUnderTest {
+    /// The index's native event type.
     type Event;
-    /// A chain, ready to be asked for.
+    /// The index's native query type.
     type Query;
 
-    /// Makes an event of a store or a removal.
-    fn event(&self, log: &Log, op: &Op) -> Self::Event;
-    /// Makes a question.
+    /// Converts a store or removal into an event.
+    fn event(&self, log: &OperationLog, op: &Op) -> Self::Event;
+    /// Converts block IDs into a query.
     fn query(&self, chain: &[u32]) -> Self::Query;
-    /// Asks; the number of workers in the answer.
+    /// Performs a lookup and returns the number of matching workers.
     fn find(&mut self, query: &Self::Query) -> usize;
-    /// Asks; (worker, depth) of each worker that holds something, by worker.
+    /// Returns `(worker, matched prefix blocks)` for each worker with a match, sorted by worker.
     fn scores(&mut self, query: &Self::Query) -> Vec<(u32, u32)>;
-    /// Hands an event over.
+    /// Queues an event for the writer threads.
     fn enqueue(&mut self, event: Self::Event);
-    /// Returns when all events handed over have been applied.
+    /// Blocks until all queued events have been applied.
     fn drain(&mut self);
 }
 
-/// An operation made ready, with the number of its blocks.
-enum Ready<S: Subject> {
-    Ask(S::Query, usize),
-    Tell(S::Event, usize),
+/// An operation converted before timing starts, with its block count.
+enum PreparedOp<S: IndexUnderTest> {
+    Lookup(S::Query, usize),
+    Event(S::Event, usize),
 }
 
-fn ready<S: Subject>(subject: &S, log: &Log) -> Vec<Ready<S>> {
-    let one = |op: &Op| match op {
-        Op::Find { chain } => Ready::Ask(subject.query(&log.blocks[chain.clone()]), chain.len()),
-        _ => Ready::Tell(subject.event(log, op), op.len()),
+fn prepare_ops<S: IndexUnderTest>(index: &S, log: &OperationLog) -> Vec<PreparedOp<S>> {
+    let prepare = |op: &Op| match op {
+        Op::Find { chain } => PreparedOp::Lookup(index.query(&log.blocks[chain.clone()]), chain.len()),
+        _ => PreparedOp::Event(index.event(log, op), op.len()),
     };
-    log.ops.iter().map(one).collect()
+    log.ops.iter().map(prepare).collect()
 }
 
-/// What a closed loop took.
+/// Timings of an unpaced replay.
 #[derive(Debug, Clone, Copy)]
-pub struct Closed {
+pub struct ClosedLoopResult {
     /// Block operations.
     pub blocks: usize,
-    /// From the first operation to the end of the last.
+    /// Wall-clock time until the last event was applied.
     pub elapsed: Duration,
-    /// CPU time of all threads in between.
+    /// CPU time of all threads.
     pub cpu: Duration,
-    /// Until the asking thread had handed over everything.
-    pub handed_over: Duration,
+    /// Wall-clock time until the last operation was submitted.
+    pub enqueue_time: Duration,
 }
 
-/// All operations as fast as they go; `asking` decides whether the questions are part of it.
-pub fn closed<S: Subject>(subject: &mut S, log: &Log, asking: bool) -> Closed {
-    let operations = ready(subject, log);
+/// Replays the log as fast as possible, optionally skipping lookups.
+pub fn run_closed_loop<S: IndexUnderTest>(index: &mut S, log: &OperationLog, with_lookups: bool) -> ClosedLoopResult {
+    let operations = prepare_ops(index, log);
     let mut blocks = 0;
-    let cpu = cpu::used();
-    let began = Instant::now();
+    let cpu = cpu::process_time();
+    let start = Instant::now();
     for operation in operations {
         match operation {
-            Ready::Ask(query, len) if asking => {
+            PreparedOp::Lookup(query, len) if with_lookups => {
                 blocks += len;
-                black_box(subject.find(&query));
+                black_box(index.find(&query));
             }
-            Ready::Ask(..) => {}
-            Ready::Tell(event, len) => {
+            PreparedOp::Lookup(..) => {}
+            PreparedOp::Event(event, len) => {
                 blocks += len;
-                subject.enqueue(event);
+                index.enqueue(event);
             }
         }
     }
-    let handed_over = began.elapsed();
-    subject.drain();
-    let elapsed = began.elapsed();
-    Closed { blocks, elapsed, cpu: cpu::used().saturating_sub(cpu), handed_over }
+    let enqueue_time = start.elapsed();
+    index.drain();
+    let elapsed = start.elapsed();
+    ClosedLoopResult { blocks, elapsed, cpu: cpu::process_time().saturating_sub(cpu), enqueue_time }
 }
 
-/// What a paced replay saw.
+/// Timings of a fixed-rate replay.
 #[derive(Debug, Clone)]
-pub struct Paced {
-    /// Time of each lookup in ns, sorted.
+pub struct PacedResult {
+    /// Sorted lookup latencies in nanoseconds.
     pub lookups: Vec<u64>,
-    /// How far behind its time the last operation was.
-    pub behind: Duration,
-    /// From the last operation until all events were applied.
+    /// How far behind schedule the last operation started.
+    pub lag: Duration,
+    /// Time to apply the remaining events after the last operation.
     pub drain: Duration,
 }
 
-/// Operations at a rate in block operations per second; each lookup is timed.
-pub fn paced<S: Subject>(subject: &mut S, log: &Log, rate: f64) -> Paced {
-    let operations = ready(subject, log);
+/// Replays the log at `rate` block operations per second, timing each lookup.
+pub fn run_paced<S: IndexUnderTest>(index: &mut S, log: &OperationLog, rate: f64) -> PacedResult {
+    let operations = prepare_ops(index, log);
     let mut lookups = Vec::with_capacity(operations.len());
-    let (mut done, mut behind) = (0usize, Duration::ZERO);
-    let began = Instant::now();
+    let (mut done, mut lag) = (0usize, Duration::ZERO);
+    let start = Instant::now();
     for operation in operations {
         let due = Duration::from_secs_f64(done as f64 / rate);
-        let mut now = began.elapsed();
+        let mut now = start.elapsed();
         while now < due {
             std::hint::spin_loop();
-            now = began.elapsed();
+            now = start.elapsed();
         }
-        behind = now - due;
+        lag = now - due;
         match operation {
-            Ready::Ask(query, len) => {
+            PreparedOp::Lookup(query, len) => {
                 done += len;
-                let asked = Instant::now();
-                black_box(subject.find(&query));
-                lookups.push(u64::try_from(asked.elapsed().as_nanos()).unwrap_or(u64::MAX));
+                let lookup_start = Instant::now();
+                black_box(index.find(&query));
+                lookups.push(u64::try_from(lookup_start.elapsed().as_nanos()).unwrap_or(u64::MAX));
             }
-            Ready::Tell(event, len) => {
+            PreparedOp::Event(event, len) => {
                 done += len;
-                subject.enqueue(event);
+                index.enqueue(event);
             }
         }
     }
-    let ended = Instant::now();
-    subject.drain();
+    let drain_start = Instant::now();
+    index.drain();
     lookups.sort_unstable();
-    Paced { lookups, behind, drain: ended.elapsed() }
+    PacedResult { lookups, lag, drain: drain_start.elapsed() }
 }
 
-/// Every question of the log asked of the index at rest, in order: the time of each in ns, sorted, and of all together.
-pub fn at_rest<S: Subject>(subject: &mut S, log: &Log) -> (Vec<u64>, Duration) {
-    subject.drain();
+/// Runs all lookups against an idle index. Returns sorted latencies in nanoseconds, and the total
+/// time of a second pass.
+pub fn run_idle_lookups<S: IndexUnderTest>(index: &mut S, log: &OperationLog) -> (Vec<u64>, Duration) {
+    index.drain();
     let chains = log.ops.iter().filter_map(|op| match op {
         Op::Find { chain } => Some(&log.blocks[chain.clone()]),
         _ => None,
     });
-    let queries: Vec<S::Query> = chains.map(|chain| subject.query(chain)).collect();
+    let queries: Vec<S::Query> = chains.map(|chain| index.query(chain)).collect();
     let mut lookups = Vec::with_capacity(queries.len());
     for query in &queries {
-        let asked = Instant::now();
-        black_box(subject.find(query));
-        lookups.push(u64::try_from(asked.elapsed().as_nanos()).unwrap_or(u64::MAX));
+        let lookup_start = Instant::now();
+        black_box(index.find(query));
+        lookups.push(u64::try_from(lookup_start.elapsed().as_nanos()).unwrap_or(u64::MAX));
     }
-    let began = Instant::now();
+    let start = Instant::now();
     for query in &queries {
-        black_box(subject.find(query));
+        black_box(index.find(query));
     }
-    let all = began.elapsed();
+    let total = start.elapsed();
     lookups.sort_unstable();
-    (lookups, all)
+    (lookups, total)
 }
 
-/// Every question asked once all events before it have been applied; the time of each in ns, sorted.
-pub fn in_order<S: Subject>(subject: &mut S, log: &Log) -> Vec<u64> {
+/// Runs each lookup after all preceding events have been applied. Returns sorted latencies in
+/// nanoseconds.
+pub fn run_in_order<S: IndexUnderTest>(index: &mut S, log: &OperationLog) -> Vec<u64> {
     let mut lookups = Vec::new();
-    for operation in ready(subject, log) {
+    for operation in prepare_ops(index, log) {
         match operation {
-            Ready::Ask(query, _) => {
-                subject.drain();
-                let asked = Instant::now();
-                black_box(subject.find(&query));
-                lookups.push(u64::try_from(asked.elapsed().as_nanos()).unwrap_or(u64::MAX));
+            PreparedOp::Lookup(query, _) => {
+                index.drain();
+                let lookup_start = Instant::now();
+                black_box(index.find(&query));
+                lookups.push(u64::try_from(lookup_start.elapsed().as_nanos()).unwrap_or(u64::MAX));
             }
-            Ready::Tell(event, _) => subject.enqueue(event),
+            PreparedOp::Event(event, _) => index.enqueue(event),
         }
     }
     lookups.sort_unstable();
     lookups
 }
 
-/// Heap of an index.
+/// Heap usage of an index.
 #[derive(Debug, Clone, Copy)]
-pub struct Memory {
-    /// Bytes per (worker, block) pair before the first removal, and how many pairs.
+pub struct MemoryUsage {
+    /// Bytes per `(worker, block)` pair and the number of pairs, before the first removal.
     pub before: (f64, usize),
-    /// The same after the last operation.
+    /// Bytes per pair and the number of pairs, after the last operation.
     pub after: (f64, usize),
 }
 
-/// Replays while nothing but the index grows. `subject` is made when called, so that its own size counts.
-pub fn memory<S: Subject>(make: impl FnOnce() -> S, log: &Log) -> Memory {
+/// Measures heap growth during a replay, including the construction of the index.
+pub fn measure_memory<S: IndexUnderTest>(make_index: impl FnOnce() -> S, log: &OperationLog) -> MemoryUsage {
     let mut oracle = Oracle::new(log.workers);
     let first_removal = log.ops.iter().position(|op| matches!(op, Op::Remove { .. })).unwrap_or(log.ops.len());
     log.ops[..first_removal].iter().for_each(|op| oracle.apply(log, op));
@@ -190,58 +192,59 @@ pub fn memory<S: Subject>(make: impl FnOnce() -> S, log: &Log) -> Memory {
     let pairs_after = oracle.memberships();
     drop(oracle);
     let base = live_bytes();
-    let mut subject = make();
+    let mut index = make_index();
     let mut bytes_before = 0;
-    for (at, op) in log.ops.iter().enumerate() {
-        if at == first_removal {
-            subject.drain();
+    for (position, op) in log.ops.iter().enumerate() {
+        if position == first_removal {
+            index.drain();
             bytes_before = live_bytes() - base;
         }
         if !matches!(op, Op::Find { .. }) {
-            let event = subject.event(log, op);
-            subject.enqueue(event);
-            if at % 64 == 0 {
-                subject.drain();
+            let event = index.event(log, op);
+            index.enqueue(event);
+            if position % 64 == 0 {
+                index.drain();
             }
         }
     }
-    subject.drain();
+    index.drain();
     let bytes_after = live_bytes() - base;
     if first_removal == log.ops.len() {
         bytes_before = bytes_after;
     }
-    let per = |bytes: isize, pairs: usize| (bytes as f64 / pairs.max(1) as f64, pairs);
-    Memory { before: per(bytes_before, pairs_before), after: per(bytes_after, pairs_after) }
+    let per_pair = |bytes: isize, pairs: usize| (bytes as f64 / pairs.max(1) as f64, pairs);
+    MemoryUsage { before: per_pair(bytes_before, pairs_before), after: per_pair(bytes_after, pairs_after) }
 }
 
-/// Compares with the oracle at rest, `samples` times over the log: (asked, wrong).
-pub fn check<S: Subject>(subject: &mut S, log: &Log, samples: usize) -> (usize, usize) {
+/// Compares about `samples` lookups with the oracle. Returns the numbers of lookups checked and of
+/// mismatches.
+pub fn check<S: IndexUnderTest>(index: &mut S, log: &OperationLog, samples: usize) -> (usize, usize) {
     let mut oracle = Oracle::new(log.workers);
-    let asks = log.ops.iter().filter(|op| matches!(op, Op::Find { .. })).count();
-    let every = (asks / samples.max(1)).max(1);
-    let (mut seen, mut asked, mut wrong) = (0, 0, 0);
+    let total_lookups = log.ops.iter().filter(|op| matches!(op, Op::Find { .. })).count();
+    let stride = (total_lookups / samples.max(1)).max(1);
+    let (mut lookups, mut checked, mut mismatches) = (0, 0, 0);
     for op in &log.ops {
         if let Op::Find { chain } = op {
-            seen += 1;
-            if seen % every == 0 {
-                subject.drain();
+            lookups += 1;
+            if lookups % stride == 0 {
+                index.drain();
                 let chain = &log.blocks[chain.clone()];
-                let query = subject.query(chain);
-                asked += 1;
-                wrong += usize::from(subject.scores(&query) != oracle.scores(chain));
+                let query = index.query(chain);
+                checked += 1;
+                mismatches += usize::from(index.scores(&query) != oracle.scores(chain));
             }
             continue;
         }
         oracle.apply(log, op);
-        let event = subject.event(log, op);
-        subject.enqueue(event);
+        let event = index.event(log, op);
+        index.enqueue(event);
     }
-    (asked, wrong)
+    (checked, mismatches)
 }
 
-/// The value below which this share of sorted values lies.
+/// Returns a quantile of sorted values, or 0 if there are none.
 #[must_use]
-pub fn quantile(sorted: &[u64], share: f64) -> u64 {
-    let at = ((sorted.len() as f64 * share) as usize).min(sorted.len().saturating_sub(1));
-    sorted.get(at).copied().unwrap_or(0)
+pub fn quantile(sorted: &[u64], fraction: f64) -> u64 {
+    let position = ((sorted.len() as f64 * fraction) as usize).min(sorted.len().saturating_sub(1));
+    sorted.get(position).copied().unwrap_or(0)
 }

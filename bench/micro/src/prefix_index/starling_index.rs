@@ -1,6 +1,7 @@
-//! Our index under the replay: the caller looks up inline, events go to writer threads, each worker's to always the same one.
+//! Adapts Starling's prefix index to the replay.
 //!
-//! Called by `index`. The threads are the bench's: in the product, the subscriptions' own tasks apply the events.
+//! Lookups run inline. Events are sharded by worker across writer threads, which exist only in this
+//! benchmark.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -17,23 +18,23 @@ use starling_kv::index::IndexLimits;
 use starling_kv::index::Overlap;
 use starling_kv::index::PrefixIndex;
 
-use super::replay::Subject;
-use super::operation_log::Log;
+use super::replay::IndexUnderTest;
+use super::operation_log::OperationLog;
 use super::operation_log::Op;
 use super::operation_log::mix;
 
-const LIFE: Incarnation = Incarnation(1);
+const INCARNATION: Incarnation = Incarnation(1);
 
-enum Task {
+enum WriterTask {
     Event(u32, KvEvent),
     Flush(Sender<()>),
 }
 
-/// See the module.
+/// A [`PrefixIndex`] with its writer threads.
 #[derive(Debug)]
-pub struct Ours {
+pub struct StarlingIndex {
     index: Arc<PrefixIndex>,
-    writers: Vec<Sender<Task>>,
+    writers: Vec<Sender<WriterTask>>,
     threads: Vec<JoinHandle<()>>,
     overlaps: Vec<Overlap>,
 }
@@ -42,58 +43,58 @@ fn hash(block: u32) -> BlockHash {
     BlockHash(u128::from(mix(0x1111, block)) << 64 | u128::from(mix(0x2222, block)))
 }
 
-impl Ours {
-    /// An index of as many shards as threads that write to it.
+impl StarlingIndex {
+    /// Creates an index with one shard per writer thread.
     ///
     /// # Panics
-    /// When a worker cannot be added: more than an index takes.
+    /// Panics if `workers` exceeds the index's limit.
     #[must_use]
     pub fn new(workers: u32, threads: usize) -> Self {
-        let limits = IndexLimits { memberships_max: usize::MAX / 2, shards: threads };
+        let limits = IndexLimits { max_entries: usize::MAX / 2, shards: threads };
         let index = Arc::new(PrefixIndex::new(limits));
-        let node = NodeId::new("mock").expect("a name");
-        let names: Vec<WorkerId> =
+        let node = NodeId::new("mock").expect("valid node name");
+        let worker_ids: Vec<WorkerId> =
             (0..workers).map(|index| WorkerId { node: node.clone(), index: index as u16 }).collect();
-        for name in &names {
-            index.add_worker(name.clone(), LIFE).expect("room");
+        for worker_id in &worker_ids {
+            index.add_worker(worker_id.clone(), INCARNATION).expect("worker count within the index limit");
         }
-        let names = Arc::new(names);
+        let worker_ids = Arc::new(worker_ids);
         let (mut writers, mut handles) = (Vec::new(), Vec::new());
         for _ in 0..threads {
             let (sender, receiver) = channel();
-            let (index, names) = (index.clone(), names.clone());
+            let (index, worker_ids) = (index.clone(), worker_ids.clone());
             writers.push(sender);
-            handles.push(std::thread::spawn(move || write(&index, &names, &receiver)));
+            handles.push(std::thread::spawn(move || run_writer(&index, &worker_ids, &receiver)));
         }
         Self { index, writers, threads: handles, overlaps: Vec::new() }
     }
 }
 
-impl Drop for Ours {
+impl Drop for StarlingIndex {
     fn drop(&mut self) {
         self.writers.clear();
         for thread in self.threads.drain(..) {
-            thread.join().expect("a writer ends");
+            thread.join().expect("writer thread panicked");
         }
     }
 }
 
-fn write(index: &PrefixIndex, names: &[WorkerId], tasks: &Receiver<Task>) {
+fn run_writer(index: &PrefixIndex, worker_ids: &[WorkerId], tasks: &Receiver<WriterTask>) {
     for task in tasks {
         match task {
-            Task::Event(worker, event) => {
-                index.apply(&names[worker as usize], LIFE, &event).expect("a known worker");
+            WriterTask::Event(worker, event) => {
+                index.apply(&worker_ids[worker as usize], INCARNATION, &event).expect("worker is registered");
             }
-            Task::Flush(done) => done.send(()).expect("somebody waits"),
+            WriterTask::Flush(done) => done.send(()).expect("flush receiver dropped"),
         }
     }
 }
 
-impl Subject for Ours {
+impl IndexUnderTest for StarlingIndex {
     type Event = (u32, KvEvent);
     type Query = Vec<BlockHash>;
 
-    fn event(&self, log: &Log, op: &Op) -> Self::Event {
+    fn event(&self, log: &OperationLog, op: &Op) -> Self::Event {
         let hashes =
             |range: &std::ops::Range<usize>| log.blocks[range.clone()].iter().map(|block| hash(*block)).collect();
         match op {
@@ -125,14 +126,14 @@ impl Subject for Ours {
     fn enqueue(&mut self, event: Self::Event) {
         let (worker, event) = event;
         let writer = worker as usize % self.writers.len();
-        self.writers[writer].send(Task::Event(worker, event)).expect("the writers live");
+        self.writers[writer].send(WriterTask::Event(worker, event)).expect("writer thread exited");
     }
 
     fn drain(&mut self) {
         let (sender, done) = channel();
         for writer in &self.writers {
-            writer.send(Task::Flush(sender.clone())).expect("the writers live");
+            writer.send(WriterTask::Flush(sender.clone())).expect("writer thread exited");
         }
-        self.writers.iter().for_each(|_| done.recv().expect("the writers live"));
+        self.writers.iter().for_each(|_| done.recv().expect("writer thread exited"));
     }
 }

@@ -1,4 +1,4 @@
-//! A shard with workers of different loads, and an index of what they hold.
+//! Router fixtures with varied worker loads and cache contents.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,157 +13,157 @@ use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hashes;
 use starling_kv::index::IndexLimits;
 use starling_kv::index::PrefixIndex;
-use starling_protocol::load::Rates;
-use starling_router::request::Ask;
-use starling_router::core::decision::Decision;
-use starling_router::core::model_router::Desk;
-use starling_router::workers::table::Heard;
-use starling_router::workers::table::Places;
+use starling_protocol::load::StepRates;
+use starling_router::request::SchedulingRequest;
+use starling_router::core::decision::RoutingDecision;
+use starling_router::core::model_router::ModelRouter;
+use starling_router::workers::table::ReportedLoad;
+use starling_router::workers::table::WorkerLimits;
 use starling_router::workers::table::Slot;
-use starling_router::workers::table::Standing;
+use starling_router::workers::table::WorkerHealth;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyName;
-use starling_router::workers::admission::Rooms;
+use starling_router::workers::admission::AdmissionThresholds;
 
-pub(super) const BLOCK: u32 = 16;
-pub(super) const LIFE: Incarnation = Incarnation(1);
+pub(super) const BLOCK_SIZE: u32 = 16;
+pub(super) const INCARNATION: Incarnation = Incarnation(1);
 
-/// Who holds something of the prompt.
+/// Which workers have a prefix of the prompt cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Holders {
-    /// Eight workers, each another share of it.
-    Eight,
-    /// Every worker, up to 124 blocks of it.
-    All,
+pub(super) enum CacheDistribution {
+    /// Eight workers, each with a different prefix length.
+    EightWorkers,
+    /// Every worker, with up to 125 blocks.
+    AllWorkers,
 }
 
-/// One model's desk with a prompt for it.
-pub(super) struct Shard {
-    pub(super) desk: Desk,
+/// A model router and a prompt to route.
+pub(super) struct RouterFixture {
+    pub(super) router: ModelRouter,
     pub(super) hits: Vec<(Slot, u32)>,
     tokens: u32,
     hashes: Vec<BlockHash>,
 }
 
-impl Shard {
-    /// The fixture of the peer's bench: 2,048 tokens, loads and hits by the worker's number.
-    pub(super) fn like_theirs(policy: PolicyName, workers: usize) -> Result<Self, String> {
-        let mut shard = Self::new(policy, workers, 2_048)?;
-        shard.hits =
+impl RouterFixture {
+    /// Mirrors Dynamo's benchmark: 2,048 tokens, with loads and cache hits derived from the worker
+    /// index.
+    pub(super) fn dynamo_workload(policy: PolicyName, workers: usize) -> Result<Self, String> {
+        let mut fixture = Self::new(policy, workers, 2_048)?;
+        fixture.hits =
             (0..workers).map(|worker| (worker, (worker % 32) as u32 * 4)).filter(|(_, hit)| *hit > 0).collect();
-        Ok(shard)
+        Ok(fixture)
     }
 
-    /// A prompt of 10,000 tokens and an index in which each worker also holds 64 blocks of its own.
+    /// Uses a 10,000-token prompt and an index in which each worker also has 64 unique blocks.
     pub(super) fn with_index(
         policy: PolicyName,
         workers: usize,
-        holders: Holders,
+        distribution: CacheDistribution,
     ) -> Result<(Self, PrefixIndex), String> {
-        let shard = Self::new(policy, workers, 10_000)?;
+        let fixture = Self::new(policy, workers, 10_000)?;
         let index = PrefixIndex::new(IndexLimits::default());
         for number in 0..workers {
-            let id = worker(number)?;
-            index.add_worker(id.clone(), LIFE).map_err(|error| error.to_string())?;
-            let own: Vec<u32> = (0..64 * BLOCK).map(|at| at + 1_000_000 + number as u32 * 7).collect();
-            let own = block_hashes(HashSeed(1), &own, BLOCK as usize);
-            let held = match holders {
-                Holders::Eight if number % (workers / 8).max(1) == 0 => 70 * (1 + number / (workers / 8).max(1)),
-                Holders::Eight => 0,
-                Holders::All => 1 + number % 32 * 4,
+            let id = worker_id(number)?;
+            index.add_worker(id.clone(), INCARNATION).map_err(|error| error.to_string())?;
+            let unique: Vec<u32> = (0..64 * BLOCK_SIZE).map(|offset| offset + 1_000_000 + number as u32 * 7).collect();
+            let unique = block_hashes(HashSeed(1), &unique, BLOCK_SIZE as usize);
+            let cached = match distribution {
+                CacheDistribution::EightWorkers if number % (workers / 8).max(1) == 0 => 70 * (1 + number / (workers / 8).max(1)),
+                CacheDistribution::EightWorkers => 0,
+                CacheDistribution::AllWorkers => 1 + number % 32 * 4,
             };
-            let held = shard.hashes[..held.min(shard.hashes.len())].to_vec();
-            for blocks in [own, held].into_iter().filter(|blocks| !blocks.is_empty()) {
+            let cached = fixture.hashes[..cached.min(fixture.hashes.len())].to_vec();
+            for blocks in [unique, cached].into_iter().filter(|blocks| !blocks.is_empty()) {
                 let stored = KvEvent::Stored { parent: None, blocks };
-                index.apply(&id, LIFE, &stored).map_err(|error| error.to_string())?;
+                index.apply(&id, INCARNATION, &stored).map_err(|error| error.to_string())?;
             }
         }
-        Ok((shard, index))
+        Ok((fixture, index))
     }
 
-    /// One in which a single worker has room for whoever is next; see [`super::queue_dispatch`].
-    pub(super) fn full(policy: PolicyName, workers: usize) -> Result<(Self, PrefixIndex), String> {
-        let (mut shard, index) = Self::with_index(policy, workers, Holders::Eight)?;
+    /// Builds a cluster in which only one worker has spare capacity.
+    pub(super) fn saturated(policy: PolicyName, workers: usize) -> Result<(Self, PrefixIndex), String> {
+        let (mut fixture, index) = Self::with_index(policy, workers, CacheDistribution::EightWorkers)?;
         for number in 0..workers {
-            let heard = Heard {
-                at: Duration::from_secs(2),
+            let load = ReportedLoad {
+                received_at: Duration::from_secs(2),
                 running: 32,
                 prefill_tokens: 3 * 2_048 - u64::from(number == 0),
                 blocks_pinned: if number % 2 == 0 { 30_000 } else { 142_000 },
-                ..heard(number)
+                ..reported_load(number)
             };
-            shard.desk.hear(&worker(number)?, LIFE, heard);
+            fixture.router.update_load(&worker_id(number)?, INCARNATION, load);
         }
-        Ok((shard, index))
+        Ok((fixture, index))
     }
 
     fn new(policy: PolicyName, workers: usize, tokens: u32) -> Result<Self, String> {
         let policy = PolicyConfig::named(policy).build().map_err(|error| error.to_string())?;
-        let mut desk = Desk::new(policy, 7).with_rooms(Rooms::default());
-        let places = Places { sequences: 64, waiting: 256, step_tokens: 2_048, blocks: 131_072, ..Places::default() };
+        let mut router = ModelRouter::new(policy, 7).with_thresholds(AdmissionThresholds::default());
+        let limits = WorkerLimits { max_num_seqs: 64, max_waiting: 256, max_num_batched_tokens: 2_048, kv_blocks: 131_072, ..WorkerLimits::default() };
         let labels = Arc::default();
         for number in 0..workers {
-            let id = worker(number)?;
-            desk.seat(&id, LIFE, places, Standing::Sound);
-            desk.set_labels(&id, &labels);
-            desk.hear(&id, LIFE, heard(number));
+            let id = worker_id(number)?;
+            router.add_worker(&id, INCARNATION, limits, WorkerHealth::Healthy);
+            router.set_labels(&id, &labels);
+            router.update_load(&id, INCARNATION, reported_load(number));
         }
         let prompt: Vec<u32> = (0..tokens).collect();
-        let hashes = block_hashes(HashSeed(1), &prompt, BLOCK as usize);
-        Ok(Self { desk, hits: Vec::new(), tokens, hashes })
+        let hashes = block_hashes(HashSeed(1), &prompt, BLOCK_SIZE as usize);
+        Ok(Self { router, hits: Vec::new(), tokens, hashes })
     }
 
-    /// The prompt's chain.
+    /// Returns the prompt's block hashes.
     pub(super) fn prompt(&self) -> &[BlockHash] {
         &self.hashes
     }
 
-    /// The hits, one entry a worker.
+    /// Returns the number of cached blocks per worker slot.
     pub(super) fn hits_by_slot(&self) -> Vec<u32> {
-        let mut hits = vec![0; self.desk.fleet().width()];
+        let mut hits = vec![0; self.router.workers().num_slots()];
         self.hits.iter().for_each(|(slot, hit)| hits[*slot] = *hit);
         hits
     }
 
-    /// The request of a number.
-    pub(super) fn ask(&self, number: usize) -> Ask<'_> {
-        ask(number, self.tokens, &self.hashes)
+    pub(super) fn request(&self, number: usize) -> SchedulingRequest<'_> {
+        scheduling_request(number, self.tokens, &self.hashes)
     }
 
-    /// Decides for the request of a number.
+    /// Calls `decide` with a request whose ID is `number`.
     pub(super) fn decide(
         &mut self,
         number: usize,
-        decide: impl FnOnce(&mut Desk, &Ask<'_>, Duration) -> Option<Decision>,
-    ) -> Option<Decision> {
-        let ask = ask(number, self.tokens, &self.hashes);
-        decide(&mut self.desk, &ask, Duration::from_secs(2))
+        decide: impl FnOnce(&mut ModelRouter, &SchedulingRequest<'_>, Duration) -> Option<RoutingDecision>,
+    ) -> Option<RoutingDecision> {
+        let request = scheduling_request(number, self.tokens, &self.hashes);
+        decide(&mut self.router, &request, Duration::from_secs(2))
     }
 }
 
-fn heard(number: usize) -> Heard {
-    Heard {
-        at: Duration::from_secs(1),
+fn reported_load(number: usize) -> ReportedLoad {
+    ReportedLoad {
+        received_at: Duration::from_secs(1),
         running: (number % 17) as u32,
-        prefill_tokens: number as u64 * u64::from(BLOCK),
+        prefill_tokens: number as u64 * u64::from(BLOCK_SIZE),
         blocks_pinned: (number % 127) as u32,
-        rates: Some(Rates { prefill_ms_per_token: 0.05, decode_ms_per_sequence: 0.1, step_ms: 8.0 }),
-        ..Heard::default()
+        rates: Some(StepRates { prefill_ms_per_token: 0.05, decode_ms_per_sequence: 0.1, step_ms: 8.0 }),
+        ..ReportedLoad::default()
     }
 }
 
-pub(super) fn ask(number: usize, tokens: u32, hashes: &[BlockHash]) -> Ask<'_> {
-    Ask {
-        request: RequestId(number as u128),
+pub(super) fn scheduling_request(number: usize, tokens: u32, hashes: &[BlockHash]) -> SchedulingRequest<'_> {
+    SchedulingRequest {
+        id: RequestId(number as u128),
         prompt_tokens: tokens,
-        block_tokens: BLOCK,
+        block_size: BLOCK_SIZE,
         hashes,
-        answer_tokens_max: 256,
-        ..Ask::default()
+        max_output_tokens: 256,
+        ..SchedulingRequest::default()
     }
 }
 
-pub(super) fn worker(number: usize) -> Result<WorkerId, String> {
+pub(super) fn worker_id(number: usize) -> Result<WorkerId, String> {
     let node = NodeId::new(&format!("node-{}", number / 8)).map_err(|error| error.to_string())?;
     Ok(WorkerId { node, index: (number % 8) as u16 })
 }

@@ -1,15 +1,13 @@
-//! How long the choice of a worker takes, for few and for many workers.
+//! Measures worker selection latency at different cluster sizes.
 //!
-//! Called by the program `selection`. Figures for each number of workers:
-//!
-//! - `choose`: filters, scorers and picker alone, on the fixture of `dynamo-kv-router`'s own bench `worker_selection`: a prompt
-//!   of 2,048 tokens, each worker with its own load, and 31 of 32 workers with some of it in their cache;
-//! - `decide`: the same with what a shard does besides: who is eligible, the receipt, the reservation, and giving it back;
-//! - `whole`: for a prompt of 10,000 tokens, the look-up in the prefix index, then `decide`; once when eight workers hold
-//!   a part of the prompt, once when all do; `lookup-few` and `lookup-all` are its first part alone;
-//! - `grant`: for each of those that wait in the queue and are given to a worker, see [`grant`].
-//!
-//! Samples are timed one by one, or in small groups where one is too short for the clock.
+//! - `choose`: filters, scorers and picker only, on the fixture of `dynamo-kv-router`'s
+//!   `worker_selection` benchmark (a 2,048-token prompt, partly cached on 31 of every 32 workers).
+//! - `decide`: adds eligibility checks, the decision record, and making and releasing the
+//!   reservation.
+//! - `lookup-few`, `lookup-all`: index lookup for a 10,000-token prompt that is partly cached on
+//!   eight or on all workers.
+//! - `whole-few`, `whole-all`: that lookup plus the routing decision.
+//! - `grant`: dispatching one queued request.
 
 mod fixture;
 mod queue_dispatch;
@@ -20,107 +18,107 @@ use std::time::Instant;
 use serde::Serialize;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyName;
-use starling_router::policy::Question;
-use starling_router::policy::Scratch;
+use starling_router::policy::ScoringContext;
+use starling_router::policy::ScoringBuffers;
 
-use fixture::Holders;
-use fixture::Shard;
+use fixture::CacheDistribution;
+use fixture::RouterFixture;
 
-/// What one number of workers took, in nanoseconds.
+/// Latency percentiles of one benchmark case.
 #[derive(Debug, Clone, Serialize)]
-pub struct Row {
-    /// What was timed, see the module.
+pub struct LatencyRow {
+    /// Case name, as listed in the module documentation.
     pub what: &'static str,
-    /// The policy.
+    /// Name of the routing policy.
     pub policy: &'static str,
-    /// Workers.
+    /// Number of workers.
     pub workers: usize,
-    /// Half of the samples took no longer.
+    /// Median latency.
     pub p50_ns: u64,
-    /// 99 of 100 took no longer.
+    /// 99th percentile latency.
     pub p99_ns: u64,
-    /// Samples.
+    /// Number of samples.
     pub samples: usize,
 }
 
-/// All rows for one policy and one number of workers.
+/// Runs every case for one policy and worker count.
 ///
 /// # Errors
-/// When the policy or the index refuses something.
-pub fn measure(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<Row>, String> {
+/// Fails if the fixture cannot be built or no worker is selected.
+pub fn measure(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<LatencyRow>, String> {
     let name = policy.as_str();
-    let row = |what, times| row(what, name, workers, times);
+    let row = |case, times| row(case, name, workers, times);
     let mut rows =
-        vec![row("choose", choose(policy, workers, samples)?), row("decide", decide(policy, workers, samples)?)];
-    let parts = [("lookup-few", "whole-few", Holders::Eight), ("lookup-all", "whole-all", Holders::All)];
-    for (first, all, holders) in parts {
-        let (lookup, whole) = whole(policy, workers, holders, samples)?;
-        rows.extend([row(first, lookup), row(all, whole)]);
+        vec![row("choose", measure_policy(policy, workers, samples)?), row("decide", measure_decision(policy, workers, samples)?)];
+    let cases = [("lookup-few", "whole-few", CacheDistribution::EightWorkers), ("lookup-all", "whole-all", CacheDistribution::AllWorkers)];
+    for (lookup_name, total_name, distribution) in cases {
+        let (lookup, total) = measure_end_to_end(policy, workers, distribution, samples)?;
+        rows.extend([row(lookup_name, lookup), row(total_name, total)]);
     }
-    rows.push(row("grant", queue_dispatch::grants(policy, workers, samples)?));
+    rows.push(row("grant", queue_dispatch::measure_dispatch(policy, workers, samples)?));
     Ok(rows)
 }
 
-fn row(what: &'static str, policy: &'static str, workers: usize, mut times: Vec<u64>) -> Row {
+fn row(case: &'static str, policy: &'static str, workers: usize, mut times: Vec<u64>) -> LatencyRow {
     times.sort_unstable();
-    let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
-    Row { what, policy, workers, p50_ns: at(0.5), p99_ns: at(0.99), samples: times.len() }
+    let percentile = |fraction: f64| times.get((times.len() as f64 * fraction) as usize).copied().unwrap_or_default();
+    LatencyRow { what: case, policy, workers, p50_ns: percentile(0.5), p99_ns: percentile(0.99), samples: times.len() }
 }
 
-fn choose(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
-    let shard = Shard::like_theirs(PolicyName::Starling, workers)?;
+fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
+    let shard = RouterFixture::dynamo_workload(PolicyName::Starling, workers)?;
     let mut policy = PolicyConfig::named(policy).build().map_err(|error| error.to_string())?;
-    let (mut scratch, hits) = (Scratch::default(), shard.hits_by_slot());
+    let (mut scratch, hits) = (ScoringBuffers::default(), shard.hits_by_slot());
     let eligible: Vec<usize> = (0..workers).collect();
-    let ask = shard.ask(0);
-    // Too short for the clock one by one when there are few workers.
-    let group = (2_000 / workers).clamp(1, 64) as u64;
+    let request = shard.request(0);
+    // With few workers, a single call is too short to time, so time batches.
+    let batch_size = (2_000 / workers).clamp(1, 64) as u64;
     let mut times = Vec::with_capacity(samples);
     for sample in 0..samples as u64 {
-        let began = Instant::now();
-        for draw in sample * group..(sample + 1) * group {
-            let question = Question { ask: &ask, fleet: shard.desk.fleet(), hits: &hits, below: &[], draw };
-            black_box(policy.choose(black_box(&question), black_box(&eligible), &mut scratch));
+        let start = Instant::now();
+        for random in sample * batch_size..(sample + 1) * batch_size {
+            let context = ScoringContext { request: &request, workers: shard.router.workers(), hits: &hits, offloaded: &[], seed: random };
+            black_box(policy.select(black_box(&context), black_box(&eligible), &mut scratch));
         }
-        times.push(since(began) / group);
+        times.push(elapsed_ns(start) / batch_size);
     }
     Ok(times)
 }
 
-fn decide(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
-    let mut shard = Shard::like_theirs(policy, workers)?;
+fn measure_decision(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
+    let mut shard = RouterFixture::dynamo_workload(policy, workers)?;
     let hits = shard.hits.clone();
     let mut times = Vec::with_capacity(samples);
     for sample in 0..samples {
-        let began = Instant::now();
-        let decision = shard.decide(sample, |desk, ask, now| desk.decide(ask, black_box(&hits), now));
-        let ticket = decision.ok_or("nobody was chosen")?.ticket;
-        let released = shard.desk.release(ticket);
-        times.push(since(began));
+        let start = Instant::now();
+        let decision = shard.decide(sample, |router, request, now| router.select_worker(request, black_box(&hits), now));
+        let reservation = decision.ok_or("no worker selected")?.reservation;
+        let released = shard.router.release(reservation);
+        times.push(elapsed_ns(start));
         if !released {
-            return Err("a reservation was gone".to_owned());
+            return Err("reservation not found".to_owned());
         }
     }
     Ok(times)
 }
 
-/// The look-ups, and the decisions with them.
-fn whole(policy: PolicyName, workers: usize, holders: Holders, samples: usize) -> Result<(Vec<u64>, Vec<u64>), String> {
-    let (mut shard, index) = Shard::with_index(policy, workers, holders)?;
+/// Returns the latencies of the lookup alone and of the lookup plus decision.
+fn measure_end_to_end(policy: PolicyName, workers: usize, distribution: CacheDistribution, samples: usize) -> Result<(Vec<u64>, Vec<u64>), String> {
+    let (mut shard, index) = RouterFixture::with_index(policy, workers, distribution)?;
     let (mut overlaps, mut lookups, mut times) = (Vec::new(), Vec::new(), Vec::with_capacity(samples));
     for sample in 0..samples {
-        let began = Instant::now();
+        let start = Instant::now();
         index.overlaps(shard.prompt(), &mut overlaps);
-        lookups.push(since(began));
-        let who = |holder| index.who(holder).map(|(worker, ..)| worker);
-        let decision = shard.decide(sample, |desk, ask, now| desk.decide_over(ask, &overlaps, who, now));
-        times.push(since(began));
-        let ticket = decision.ok_or("nobody was chosen")?.ticket;
-        shard.desk.release(ticket);
+        lookups.push(elapsed_ns(start));
+        let resolve_worker = |owner| index.resolve_owner(owner).map(|(worker, ..)| worker);
+        let decision = shard.decide(sample, |router, request, now| router.select_from_overlaps(request, &overlaps, resolve_worker, now));
+        times.push(elapsed_ns(start));
+        let reservation = decision.ok_or("no worker selected")?.reservation;
+        shard.router.release(reservation);
     }
     Ok((lookups, times))
 }
 
-fn since(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+fn elapsed_ns(start: Instant) -> u64 {
+    u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Replays an operation log on `ThreadPoolIndexer` over `ConcurrentRadixTreeCompressed`, by the same code as ours.
+//! Runs the prefix index benchmark on Dynamo's `ThreadPoolIndexer<ConcurrentRadixTreeCompressed>`.
 
 #[path = "../../../micro/src/prefix_index/command.rs"]
 mod command;
@@ -13,8 +13,8 @@ mod operation_log;
 #[path = "../../../micro/src/prefix_index/oracle.rs"]
 mod oracle;
 
-use command::Command;
-use replay::Subject;
+use command::ReplayCommand;
+use replay::IndexUnderTest;
 use dynamo_kv_router::{
     ConcurrentRadixTreeCompressed, LocalBlockHash, RouterEvent, SyncIndexer, ThreadPoolIndexer,
     protocols::{
@@ -22,43 +22,43 @@ use dynamo_kv_router::{
         KvCacheStoredBlockData,
     },
 };
-use operation_log::{Log, Op, mix};
+use operation_log::{OperationLog, Op, mix};
 
 #[global_allocator]
-static HEAP: heap::Counting = heap::Counting;
+static HEAP: heap::CountingAllocator = heap::CountingAllocator;
 
-struct Theirs {
+struct DynamoIndex {
     index: ThreadPoolIndexer<ConcurrentRadixTreeCompressed>,
     runtime: tokio::runtime::Runtime,
 }
 
-fn local(block: u32) -> LocalBlockHash {
+fn local_hash(block: u32) -> LocalBlockHash {
     LocalBlockHash(mix(0x1111, block))
 }
 
-fn external(block: u32) -> ExternalSequenceBlockHash {
+fn sequence_hash(block: u32) -> ExternalSequenceBlockHash {
     ExternalSequenceBlockHash(mix(0x2222, block))
 }
 
-impl Subject for Theirs {
+impl IndexUnderTest for DynamoIndex {
     type Event = RouterEvent;
     type Query = Vec<LocalBlockHash>;
 
-    fn event(&self, log: &Log, op: &Op) -> RouterEvent {
+    fn event(&self, log: &OperationLog, op: &Op) -> RouterEvent {
         let (worker, data) = match op {
             Op::Find { .. } => (0, KvCacheEventData::Cleared),
             Op::Store { worker, parent, chain } => {
                 let block = |block: &u32| KvCacheStoredBlockData {
-                    block_hash: external(*block),
-                    tokens_hash: local(*block),
+                    block_hash: sequence_hash(*block),
+                    tokens_hash: local_hash(*block),
                     mm_extra_info: None,
                 };
                 let blocks = log.blocks[chain.clone()].iter().map(block).collect();
-                let parent_hash = parent.map(external);
+                let parent_hash = parent.map(sequence_hash);
                 (*worker, KvCacheEventData::Stored(KvCacheStoreData { parent_hash, start_position: None, blocks }))
             }
             Op::Remove { worker, blocks } => {
-                let block_hashes = log.blocks[blocks.clone()].iter().map(|block| external(*block)).collect();
+                let block_hashes = log.blocks[blocks.clone()].iter().map(|block| sequence_hash(*block)).collect();
                 (*worker, KvCacheEventData::Removed(KvCacheRemoveData { block_hashes }))
             }
         };
@@ -66,7 +66,7 @@ impl Subject for Theirs {
     }
 
     fn query(&self, chain: &[u32]) -> Self::Query {
-        chain.iter().map(|block| local(*block)).collect()
+        chain.iter().map(|block| local_hash(*block)).collect()
     }
 
     fn find(&mut self, query: &Self::Query) -> usize {
@@ -82,20 +82,20 @@ impl Subject for Theirs {
     }
 
     fn enqueue(&mut self, event: RouterEvent) {
-        self.index.enqueue_event(event).expect("the writers live");
+        self.index.enqueue_event(event).expect("writer thread exited");
     }
 
     fn drain(&mut self) {
-        self.runtime.block_on(self.index.flush_and_wait()).expect("the writers live");
+        self.runtime.block_on(self.index.flush_and_wait()).expect("writer thread exited");
     }
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let command = Command::parse(&arguments).unwrap_or_else(|error| panic!("{error}"));
-    let make = || Theirs {
+    let command = ReplayCommand::parse(&arguments).unwrap_or_else(|error| panic!("{error}"));
+    let make_index = || DynamoIndex {
         index: ThreadPoolIndexer::new(ConcurrentRadixTreeCompressed::new(), command.threads, 16),
         runtime: tokio::runtime::Builder::new_current_thread().build().expect("runtime"),
     };
-    println!("{}", command.run(make).unwrap_or_else(|error| panic!("{error}")));
+    println!("{}", command.run(make_index).unwrap_or_else(|error| panic!("{error}")));
 }

@@ -1,8 +1,11 @@
-//! The crate `velo` behind the commands of the links benchmark: `side source|sink --carrier velo ...`.
+//! The `velo` transport for the links benchmark, using velo's default batched TCP multiplexing.
 //!
-//! A workspace of its own, so that its dependencies never enter the mesh's lock file:
-//! `cd bench/peers/velo && CARGO_TARGET_DIR=../../../target/peers cargo build --release`. Streams use its defaults (the batched
-//! multiplexed transport over one TCP connection), and carry the same bytes as every other carrier.
+//! This is a separate workspace to keep its dependencies out of Starling's lock file. Build it
+//! with:
+//!
+//! ```text
+//! cd bench/peers/velo && CARGO_TARGET_DIR=../../../target/peers cargo build --release
+//! ```
 
 #[path = "../../../micro/src/links/workload.rs"]
 mod workload;
@@ -10,19 +13,19 @@ mod workload;
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
-use workload::{Client, Failure, Plan, Rx, SideArgs, Tx, decode_plan, encode_plan, pin, produce, run_sink, runtime};
+use workload::{Client, BoxError, StreamSpec, Rx, ChildArgs, Tx, decode_spec, encode_spec, pin_to_core, produce, run_sink, runtime};
 use tokio::{io::AsyncReadExt, io::AsyncWriteExt, net::TcpListener, net::TcpStream};
 use velo::{
     Handler, InstanceId, PeerInfo, StreamAnchor, StreamAnchorHandle, StreamFrame, StreamSender, Velo,
     transports::tcp::TcpTransportBuilder,
 };
 
-fn main() -> Result<(), Failure> {
+fn main() -> Result<(), BoxError> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let args = SideArgs::parse(&arguments)?;
-    pin(usize::from(!args.source))?;
+    let args = ChildArgs::parse(&arguments)?;
+    pin_to_core(usize::from(!args.is_source))?;
     let runtime = runtime()?;
-    if args.source {
+    if args.is_source {
         return runtime.block_on(async { tokio::spawn(source()).await? });
     }
     let report = runtime.block_on(async { tokio::spawn(sink(args)).await? })?;
@@ -30,22 +33,22 @@ fn main() -> Result<(), Failure> {
     std::process::exit(0)
 }
 
-async fn velo() -> Result<Velo, Failure> {
+async fn velo() -> Result<Velo, BoxError> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let transport = TcpTransportBuilder::new().from_listener(listener)?.build()?;
     Ok(Velo::builder().add_transport(Arc::new(transport)).mux_only().build().await?)
 }
 
-/// Tells the other side who this is, and hears the same, over a connection of its own.
-async fn introduce(velo: &Velo, mut stream: TcpStream) -> Result<PeerInfo, Failure> {
-    let ours = rmp_serde::to_vec_named(&velo.peer_info())?;
-    stream.write_u32(u32::try_from(ours.len())?).await?;
-    stream.write_all(&ours).await?;
-    let mut theirs = vec![0; stream.read_u32().await? as usize];
-    stream.read_exact(&mut theirs).await?;
-    let peer: PeerInfo = rmp_serde::from_slice(&theirs)?;
+/// Exchanges peer information over a separate TCP connection.
+async fn exchange_peer_info(velo: &Velo, mut stream: TcpStream) -> Result<PeerInfo, BoxError> {
+    let local_info = rmp_serde::to_vec_named(&velo.peer_info())?;
+    stream.write_u32(u32::try_from(local_info.len())?).await?;
+    stream.write_all(&local_info).await?;
+    let mut remote_info = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut remote_info).await?;
+    let peer: PeerInfo = rmp_serde::from_slice(&remote_info)?;
     velo.register_peer(peer.clone())?;
-    // Both know each other before anything is sent.
+    // Barrier: both peers must be registered before either sends.
     stream.write_u8(1).await?;
     stream.read_u8().await?;
     Ok(peer)
@@ -59,20 +62,20 @@ impl Tx for Sender {
     }
 }
 
-async fn source() -> Result<(), Failure> {
+async fn source() -> Result<(), BoxError> {
     let velo = velo().await?;
     velo.register_handler(Handler::unary_handler("echo", |call| Ok(Some(call.payload))).build())?;
-    let own = velo.downgrade();
+    let weak = velo.downgrade();
     let open = Handler::unary_handler_async("open", move |call| {
-        let own = own.clone();
+        let weak = weak.clone();
         async move {
-            let (handle, plan) = call.payload.split_at(16);
-            let (Some(velo), Ok(handle), Some(plan)) = (own.upgrade(), handle.try_into(), decode_plan(plan)) else {
+            let (handle, spec) = call.payload.split_at(16);
+            let (Some(velo), Ok(handle), Some(spec)) = (weak.upgrade(), handle.try_into(), decode_spec(spec)) else {
                 return Ok(None);
             };
             let handle = StreamAnchorHandle::from_u128(u128::from_be_bytes(handle));
             let sender = velo.attach_anchor::<Bytes>(handle).await?;
-            tokio::spawn(produce(Sender(sender), plan));
+            tokio::spawn(produce(Sender(sender), spec));
             Ok(Some(Bytes::from_static(b"ok")))
         }
     });
@@ -80,14 +83,14 @@ async fn source() -> Result<(), Failure> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?);
     let (stream, _) = listener.accept().await?;
-    introduce(&velo, stream).await?;
+    exchange_peer_info(&velo, stream).await?;
     std::future::pending().await
 }
 
-async fn sink(args: SideArgs) -> Result<workload::Report, Failure> {
+async fn sink(args: ChildArgs) -> Result<workload::Report, BoxError> {
     let address: SocketAddr = args.address.ok_or("a sink needs --address")?;
     let velo = velo().await?;
-    let peer = introduce(&velo, TcpStream::connect(address).await?).await?;
+    let peer = exchange_peer_info(&velo, TcpStream::connect(address).await?).await?;
     run_sink(VeloClient { velo, peer: peer.instance_id() }, args).await
 }
 
@@ -111,14 +114,14 @@ impl Rx for Receiver {
 impl Client for VeloClient {
     type Rx = Receiver;
 
-    async fn open(&self, plan: Plan) -> Result<Receiver, Failure> {
+    async fn open(&self, spec: StreamSpec) -> Result<Receiver, BoxError> {
         let anchor = self.velo.create_anchor::<Bytes>();
-        let body = [anchor.handle().as_u128().to_be_bytes().as_slice(), &encode_plan(plan)].concat();
+        let body = [anchor.handle().as_u128().to_be_bytes().as_slice(), &encode_spec(spec)].concat();
         self.velo.unary("open")?.raw_payload(body.into()).instance(self.peer).send().await?;
         Ok(Receiver(anchor))
     }
 
-    async fn call(&self, body: Vec<u8>) -> Result<Bytes, Failure> {
+    async fn call(&self, body: Vec<u8>) -> Result<Bytes, BoxError> {
         Ok(self.velo.unary("echo")?.raw_payload(body.into()).instance(self.peer).send().await?)
     }
 }

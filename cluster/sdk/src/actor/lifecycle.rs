@@ -3,49 +3,46 @@
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Where an actor is, as its node counts it.
+/// An actor's status across restarts. Each start attempt begins a new epoch, counted from 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Life {
-    /// Lives begun.
+pub(crate) struct ActorStatus {
+    /// Number of successful starts.
     pub(crate) starts: u64,
-    /// Whether one is under way.
     pub(crate) running: bool,
-    /// No other will follow.
-    pub(crate) ended: bool,
-    /// Lives tried, with those whose start failed; the number of the last one.
+    /// The actor will not be restarted.
+    pub(crate) terminated: bool,
+    /// Epoch of the latest start attempt, successful or not.
     #[serde(default)]
-    pub(crate) begun: u64,
-    /// The number of the last life that is over.
+    pub(crate) epoch: u64,
     #[serde(default)]
-    pub(crate) over: u64,
-    /// That life ended by a failure.
+    pub(crate) last_exited_epoch: u64,
+    /// Whether the last exit was abnormal.
     #[serde(default)]
     pub(crate) failed: bool,
-    /// Why no other follows, when it was told.
     #[serde(default)]
-    pub(crate) why: Option<StopReason>,
+    pub(crate) stop_reason: Option<StopReason>,
 }
 
-impl Life {
-    /// Whether the life of this number is over.
-    pub(super) fn is_over(&self, number: u64) -> bool {
-        self.ended || self.over >= number
+impl ActorStatus {
+    /// Returns whether the given epoch has ended.
+    pub(super) fn has_exited(&self, epoch: u64) -> bool {
+        self.terminated || self.last_exited_epoch >= epoch
     }
 }
 
-/// Why an actor is not started again.
+/// Why an actor terminated permanently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StopReason {
-    /// Somebody stopped it.
-    Asked,
-    /// Its owner has ended, or the owner's node is down.
-    OwnerGone,
-    /// Its node left the cluster in order.
-    Leaving,
-    /// It ended by itself and its restart policy leaves it at that.
+    /// `stop` was called on a handle.
+    Requested,
+    /// The actor's owner exited, or the owner's node is down.
+    OwnerExited,
+    /// The actor's node shut down gracefully.
+    NodeLeaving,
+    /// The actor exited normally and its policy calls for no restart.
     Finished,
-    /// It failed and its restart policy leaves it at that.
+    /// The actor failed and its policy calls for no restart.
     Failed,
-    /// It was gone before anybody could tell.
+    /// The monitor could not determine the reason, for example because the actor no longer existed.
     Unknown,
 }

@@ -1,8 +1,7 @@
-//! Actors as programs write them: a value that handles requests one after the other, and a typed handle to it.
+//! The [`Actor`] trait and handles to local actors.
 //!
-//! No mailbox, no port and no actor library is in sight. [`Host`] is the supervised actor around the value: a restart
-//! makes a new value. Parent: the supervisor `programs`. Bounds: [`WAITING_MAX`] requests in the mailbox.
-//! If it dies: who waits for an answer is told that it is unavailable; its supervisor makes it anew.
+//! [`ActorHost`] adapts an [`Actor`] to ractor and runs under the `programs` supervisor. A restart
+//! constructs a new actor value: its state and queued messages are lost, and pending calls fail.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -20,164 +19,166 @@ use tokio::sync::watch;
 
 use crate::context::CallInfo;
 use crate::context::current_call;
-use super::lifecycle::Life;
+use super::lifecycle::ActorStatus;
 use crate::actor::monitor::Monitor;
 use super::lifecycle::StopReason;
-use crate::actor::owner::Myself;
-use crate::actor::owner::as_actor;
+use crate::actor::owner::ActorIdentity;
+use crate::actor::owner::with_actor_identity;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use crate::actor::registry::Programs;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use crate::actor::registry::SdkRegistry;
 
-/// Requests that may wait for one actor.
-const WAITING_MAX: usize = 1_024;
-/// Longest wait of [`ActorHandle::ask`]; shorter when the current call's time is over earlier.
-const ASK_MAX: Duration = Duration::from_secs(60);
+const MAILBOX_CAPACITY: usize = 1_024;
+/// Timeout of [`ActorHandle::call`], unless the current call has an earlier deadline.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Something that keeps state and handles requests one after the other.
+/// A stateful actor that handles one request at a time, like an OTP `gen_server`.
 pub trait Actor: Send + 'static {
-    /// What it is asked.
+    /// The message type that the actor accepts.
     type Request: Serialize + DeserializeOwned + Send + Sync + 'static;
-    /// What it answers.
+    /// The value returned to callers.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
-    /// Runs once in each life, before the first request. A fault fails the start.
-    fn started(&mut self) -> impl Future<Output = Result<(), Fault>> + Send {
+    /// Runs on every start and restart, before the first request. An error fails the start.
+    fn started(&mut self) -> impl Future<Output = Result<(), RpcError>> + Send {
         async { Ok(()) }
     }
 
-    /// Answers one request. A fault is an answer; a panic ends this life, and the supervisor begins the next.
-    fn handle(&mut self, request: Self::Request) -> impl Future<Output = Result<Self::Reply, Fault>> + Send;
+    /// Handles one request. An error is returned to the caller and leaves the actor running. A
+    /// panic crashes the actor, and the supervisor applies its restart policy.
+    fn handle(&mut self, request: Self::Request) -> impl Future<Output = Result<Self::Reply, RpcError>> + Send;
 
-    /// Runs when it is stopped in order, after its last request.
+    /// Runs after the last request on a graceful stop.
     fn stopped(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }
 }
 
-/// One request in the mailbox.
-pub(crate) struct Ask<A: Actor> {
+/// A queued request with its reply channel and call context.
+pub(crate) struct Envelope<A: Actor> {
     request: A::Request,
-    /// None for a request without an answer.
-    reply: Option<oneshot::Sender<Result<A::Reply, Fault>>>,
+    /// `None` for fire-and-forget messages.
+    reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>,
     call: Option<Arc<CallInfo>>,
-    _waiting: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl<A: Actor> ractor::Message for Ask<A> {}
+impl<A: Actor> ractor::Message for Envelope<A> {}
 
-/// The supervised actor around a program's value.
-pub(crate) struct Host<A>(PhantomData<fn() -> A>);
+/// The ractor actor that wraps a user's [`Actor`].
+pub(crate) struct ActorHost<A>(PhantomData<fn() -> A>);
 
-impl<A> Host<A> {
+impl<A> ActorHost<A> {
     pub(crate) fn new() -> Self {
         Self(PhantomData)
     }
 }
 
-/// Makes the value of each life.
-pub(crate) type Make<A> = Arc<dyn Fn() -> Result<A, Fault> + Send + Sync>;
+/// Constructs the actor on every start.
+pub(crate) type ActorConstructor<A> = Arc<dyn Fn() -> Result<A, RpcError> + Send + Sync>;
 
-/// What a life is begun with. The value is made inside of it: a panic there is this actor's, not its supervisor's.
-pub(crate) struct Begin<A> {
-    pub(crate) make: Make<A>,
-    pub(crate) life: Arc<watch::Sender<Life>>,
+/// Start arguments. The constructor runs in `pre_start`, so that its panics cannot crash the
+/// supervisor.
+pub(crate) struct HostArgs<A> {
+    pub(crate) constructor: ActorConstructor<A>,
+    pub(crate) status: Arc<watch::Sender<ActorStatus>>,
     pub(crate) node: NodeId,
     pub(crate) name: Arc<str>,
 }
 
-pub(crate) struct Running<A> {
+pub(crate) struct HostState<A> {
     actor: A,
-    myself: Arc<Myself>,
-    life: Lived,
+    identity: Arc<ActorIdentity>,
+    epoch_guard: EpochGuard,
 }
 
-/// Tells that a life is over, whatever ended it.
-struct Lived {
-    life: Arc<watch::Sender<Life>>,
-    number: u64,
-    orderly: bool,
+/// Publishes the end of an epoch when dropped, including on panic.
+struct EpochGuard {
+    status: Arc<watch::Sender<ActorStatus>>,
+    epoch: u64,
+    clean_exit: bool,
 }
 
-impl Lived {
-    fn begin(life: Arc<watch::Sender<Life>>) -> Self {
-        let mut number = 0;
-        life.send_modify(|life| {
-            life.begun += 1;
-            number = life.begun;
+impl EpochGuard {
+    fn begin(status: Arc<watch::Sender<ActorStatus>>) -> Self {
+        let mut epoch = 0;
+        status.send_modify(|status| {
+            status.epoch += 1;
+            epoch = status.epoch;
         });
-        Self { life, number, orderly: false }
+        Self { status, epoch, clean_exit: false }
     }
 }
 
-impl Drop for Lived {
+impl Drop for EpochGuard {
     fn drop(&mut self) {
-        self.life.send_modify(|life| {
-            life.running = false;
-            life.over = self.number;
-            life.failed = !self.orderly;
+        self.status.send_modify(|status| {
+            status.running = false;
+            status.last_exited_epoch = self.epoch;
+            status.failed = !self.clean_exit;
         });
     }
 }
 
-impl<A: Actor> ractor::Actor for Host<A> {
-    type Msg = Ask<A>;
-    type State = Running<A>;
-    type Arguments = Begin<A>;
+impl<A: Actor> ractor::Actor for ActorHost<A> {
+    type Msg = Envelope<A>;
+    type State = HostState<A>;
+    type Arguments = HostArgs<A>;
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<Ask<A>>,
-        Begin { make, life, node, name }: Begin<A>,
-    ) -> Result<Running<A>, ActorProcessingErr> {
-        let life = Lived::begin(life);
-        let myself = Arc::new(Myself { node, name, life: life.number });
-        let actor = as_actor(myself.clone(), async {
-            let mut actor = make()?;
+        _myself: ActorRef<Envelope<A>>,
+        HostArgs { constructor, status, node, name }: HostArgs<A>,
+    ) -> Result<HostState<A>, ActorProcessingErr> {
+        let epoch_guard = EpochGuard::begin(status);
+        let identity = Arc::new(ActorIdentity { node, name, epoch: epoch_guard.epoch });
+        let actor = with_actor_identity(identity.clone(), async {
+            let mut actor = constructor()?;
             actor.started().await?;
-            Ok::<A, Fault>(actor)
+            Ok::<A, RpcError>(actor)
         });
         let actor = actor.await?;
-        Ok(Running { actor, myself, life })
+        Ok(HostState { actor, identity, epoch_guard })
     }
 
     async fn handle(
         &self,
-        _myself: ActorRef<Ask<A>>,
-        message: Ask<A>,
-        running: &mut Running<A>,
+        _myself: ActorRef<Envelope<A>>,
+        message: Envelope<A>,
+        state: &mut HostState<A>,
     ) -> Result<(), ActorProcessingErr> {
-        let Ask { request, reply, call, _waiting } = message;
+        let Envelope { request, reply, call, _permit } = message;
         if reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
             return Ok(());
         }
-        let work = as_actor(running.myself.clone(), running.actor.handle(request));
-        let answer = match call {
-            Some(call) => call.scope(work).await,
-            None => work.await,
+        let handler = with_actor_identity(state.identity.clone(), state.actor.handle(request));
+        let result = match call {
+            Some(call) => call.scope(handler).await,
+            None => handler.await,
         };
-        match (reply, answer) {
-            (Some(reply), answer) => {
-                if reply.send(answer).is_err() {
-                    tracing::debug!("the asker no longer waits");
+        match (reply, result) {
+            (Some(reply), result) => {
+                if reply.send(result).is_err() {
+                    tracing::debug!("caller dropped before the actor replied");
                 }
             }
-            (None, Err(fault)) => tracing::warn!(%fault, "a request without an asker failed"),
+            (None, Err(error)) => tracing::warn!(%error, "actor failed to handle a one-way message"),
             (None, Ok(_)) => {}
         }
         Ok(())
     }
 
-    async fn post_stop(&self, _myself: ActorRef<Ask<A>>, running: &mut Running<A>) -> Result<(), ActorProcessingErr> {
-        as_actor(running.myself.clone(), running.actor.stopped()).await;
-        running.life.orderly = true;
+    async fn post_stop(&self, _myself: ActorRef<Envelope<A>>, state: &mut HostState<A>) -> Result<(), ActorProcessingErr> {
+        with_actor_identity(state.identity.clone(), state.actor.stopped()).await;
+        state.epoch_guard.clean_exit = true;
         Ok(())
     }
 }
 
-/// The way to an actor of this node. Cheap to clone; survives the actor's restarts. Dropping it stops nothing.
+/// A handle to a local actor. Cheap to clone and valid across restarts. Dropping it does not stop
+/// the actor.
 pub struct ActorHandle<A: Actor> {
     pub(crate) mesh: Mesh,
     pub(crate) name: String,
@@ -201,81 +202,88 @@ impl<A: Actor> ActorHandle<A> {
         Self { mesh: mesh.clone(), name, mailbox }
     }
 
-    /// Its name, unique on this node.
+    /// Returns the actor's name, which is unique on this node.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Asks and waits for the answer. `Unavailable`: it is being restarted. `Internal`: it died on this request or with
-    /// it in its mailbox. `Overloaded`: too many requests wait.
-    pub async fn ask(&self, request: A::Request) -> Result<A::Reply, Fault> {
-        self.mailbox.ask(request).await
+    /// Sends a request and waits up to 60 s for the reply.
+    ///
+    /// # Errors
+    /// Returns the handler's error, or one of these kinds:
+    /// - `Unavailable`: the actor is stopped or restarting.
+    /// - `Internal`: the actor exited while the request was queued or running.
+    /// - `Overloaded`: the mailbox is full.
+    /// - `DeadlineExceeded`: the timeout or the current call's deadline expired.
+    pub async fn call(&self, request: A::Request) -> Result<A::Reply, RpcError> {
+        self.mailbox.call(request).await
     }
 
-    /// Sends a request whose answer nobody waits for. `Ok` says that it is in the mailbox of a living actor.
-    pub fn tell(&self, request: A::Request) -> Result<(), Fault> {
-        self.mailbox.put(request, None)
+    /// Sends a message without waiting for a reply, like OTP's `cast`. `Ok` means that the message
+    /// is in the mailbox of a running actor.
+    pub fn send(&self, request: A::Request) -> Result<(), RpcError> {
+        self.mailbox.try_enqueue(request, None)
     }
 
-    /// Follows its life.
+    /// Subscribes to the actor's lifecycle events.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         Monitor::new(&self.mesh, self.mesh.node().clone(), self.mesh.incarnation(), self.name.clone())
     }
 
-    /// Stops it in order: it answers what waits no more, but finishes the request it is at. False when it had been
-    /// stopped before.
-    pub async fn stop(&self) -> Result<bool, Fault> {
-        Programs::of(&self.mesh).stop(&self.mesh, &self.name, StopReason::Asked).await
+    /// Stops the actor after its current request, discarding queued ones. Returns `false` if it was
+    /// already stopped.
+    pub async fn stop(&self) -> Result<bool, RpcError> {
+        SdkRegistry::from_mesh(&self.mesh).stop(&self.mesh, &self.name, StopReason::Requested).await
     }
 }
 
-/// The mailbox and its bound.
+/// Bounds ractor's unbounded mailbox with a semaphore.
 pub(crate) struct Mailbox<A: Actor> {
-    handle: Handle<Ask<A>>,
-    waiting: Arc<Semaphore>,
+    handle: Handle<Envelope<A>>,
+    permits: Arc<Semaphore>,
 }
 
 impl<A: Actor> Clone for Mailbox<A> {
     fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), waiting: self.waiting.clone() }
+        Self { handle: self.handle.clone(), permits: self.permits.clone() }
     }
 }
 
 impl<A: Actor> Mailbox<A> {
     pub(crate) fn new() -> Self {
-        Self { handle: Handle::new(), waiting: Arc::new(Semaphore::new(WAITING_MAX)) }
+        Self { handle: Handle::new(), permits: Arc::new(Semaphore::new(MAILBOX_CAPACITY)) }
     }
 
-    pub(crate) fn handle(&self) -> &Handle<Ask<A>> {
+    pub(crate) fn handle(&self) -> &Handle<Envelope<A>> {
         &self.handle
     }
 
-    /// Takes a message that came from another node; waits while too many wait. The actor must run.
-    pub(crate) async fn take(&self, request: A::Request, call: Option<Arc<CallInfo>>) -> Result<(), Fault> {
-        let ended = |_| Fault::new(FaultKind::Unavailable, "the mailbox is gone");
-        let waiting = self.waiting.clone().acquire_owned().await.map_err(ended)?;
-        self.handle.cast(Ask { request, reply: None, call, _waiting: waiting })?;
+    /// Enqueues a one-way message, waiting for capacity. Fails if the actor is not running.
+    pub(crate) async fn enqueue(&self, request: A::Request, call: Option<Arc<CallInfo>>) -> Result<(), RpcError> {
+        let closed = |_| RpcError::new(RpcErrorKind::Unavailable, "actor mailbox is closed");
+        let permit = self.permits.clone().acquire_owned().await.map_err(closed)?;
+        self.handle.cast(Envelope { request, reply: None, call, _permit: permit })?;
         Ok(())
     }
 
-    fn put(&self, request: A::Request, reply: Option<oneshot::Sender<Result<A::Reply, Fault>>>) -> Result<(), Fault> {
-        let full = |_| Fault::new(FaultKind::Overloaded, "too many requests wait for this actor").retry_after_ms(100);
-        let waiting = self.waiting.clone().try_acquire_owned().map_err(full)?;
-        self.handle.cast(Ask { request, reply, call: current_call(), _waiting: waiting })?;
+    fn try_enqueue(&self, request: A::Request, reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>) -> Result<(), RpcError> {
+        let full = |_| RpcError::new(RpcErrorKind::Overloaded, "actor mailbox is full").retry_after_ms(100);
+        let permit = self.permits.clone().try_acquire_owned().map_err(full)?;
+        self.handle.cast(Envelope { request, reply, call: current_call(), _permit: permit })?;
         Ok(())
     }
 
-    pub(crate) async fn ask(&self, request: A::Request) -> Result<A::Reply, Fault> {
-        let left = current_call().and_then(|call| call.time_left()).map_or(ASK_MAX, |left| left.min(ASK_MAX));
-        let (reply, answer) = oneshot::channel();
-        self.put(request, Some(reply))?;
-        match tokio::time::timeout(left, answer).await {
-            Ok(Ok(answer)) => answer,
-            // It had the request, and may have acted on it.
-            Ok(Err(_)) => Err(Fault::new(FaultKind::Internal, "the actor ended before it answered")),
-            Err(_) => Err(Fault::new(FaultKind::DeadlineExceeded, "the actor gave no answer in time")),
+    pub(crate) async fn call(&self, request: A::Request) -> Result<A::Reply, RpcError> {
+        let remaining = current_call().and_then(|call| call.time_left()).map_or(CALL_TIMEOUT, |remaining| remaining.min(CALL_TIMEOUT));
+        let (reply, reply_rx) = oneshot::channel();
+        self.try_enqueue(request, Some(reply))?;
+        match tokio::time::timeout(remaining, reply_rx).await {
+            Ok(Ok(result)) => result,
+            // Not `Unavailable`: the request may have had side effects.
+            Ok(Err(_)) => Err(RpcError::new(RpcErrorKind::Internal, "actor exited before replying")),
+            Err(_) => Err(RpcError::new(RpcErrorKind::DeadlineExceeded, "actor call timed out")),
         }
     }
 }

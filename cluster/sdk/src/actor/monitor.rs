@@ -1,15 +1,14 @@
-//! The life of an actor as others see it: started, restarted, stopped, or gone with its node.
+//! Monitors, which report an actor's starts, restarts and termination to any node.
 //!
-//! Called by programs through handles. The node of the actor serves a subscription; a broken link is not a death, only
-//! the directory says that a node is down. Bounds: one stream a monitor; a reader that falls behind sees the newest
-//! state, with all restarts counted.
+//! Each monitor holds one subscription to the actor's node and resubscribes if the link breaks.
+//! Only the directory declares a node down. A slow reader skips to the latest status, which
+//! includes the total restart count.
 
-use super::lifecycle::Life;
+use super::lifecycle::ActorStatus;
 use super::lifecycle::StopReason;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context as Poller;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -32,55 +31,53 @@ use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::mesh::WeakMesh;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamError;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
-use crate::actor::registry::Programs;
+use crate::actor::registry::SdkRegistry;
 
-/// Where a node tells about its actors.
 const MONITOR_ENDPOINT: &str = "starling/programs/monitor";
-/// Between two tries to reach a node that is a member.
-const TRY_AGAIN: Duration = Duration::from_millis(200);
+const RESUBSCRIBE_INTERVAL: Duration = Duration::from_millis(200);
 
 
 
 
-/// What happened to an actor.
+/// An actor lifecycle event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActorEvent {
-    /// It runs; the first event about a running actor, also when it had been started long before.
+    /// The actor has started. Also emitted first if the actor started before the monitor did.
     Started,
-    /// It died and runs again.
+    /// The supervisor restarted the actor.
     Restarted {
-        /// Restarts so far.
+        /// Total number of restarts.
         restarts: u64,
     },
-    /// It has ended and is not started again. Nothing follows.
+    /// The actor terminated and will not be restarted. Final event.
     Stopped(StopReason),
-    /// Its node is down or lives in another incarnation. Nothing follows.
+    /// The actor's node is down or has restarted. Final event.
     NodeDown,
 }
 
-/// What `now` tells after `before`. Pure.
-fn news(before: Option<Life>, now: Life) -> Vec<ActorEvent> {
+/// Returns the events implied by a status change.
+fn transition_events(previous: Option<ActorStatus>, current: ActorStatus) -> Vec<ActorEvent> {
     let mut events = Vec::new();
-    let seen = before.map_or(0, |life| life.starts);
-    if now.starts > seen {
-        let first = seen == 0;
-        events.push(if first { ActorEvent::Started } else { ActorEvent::Restarted { restarts: now.starts - 1 } });
+    let previous_starts = previous.map_or(0, |status| status.starts);
+    if current.starts > previous_starts {
+        let first = previous_starts == 0;
+        events.push(if first { ActorEvent::Started } else { ActorEvent::Restarted { restarts: current.starts - 1 } });
     }
-    if now.ended && !before.is_some_and(|life| life.ended) {
-        events.push(ActorEvent::Stopped(now.why.unwrap_or(StopReason::Unknown)));
+    if current.terminated && !previous.is_some_and(|status| status.terminated) {
+        events.push(ActorEvent::Stopped(current.stop_reason.unwrap_or(StopReason::Unknown)));
     }
     events
 }
 
-/// A [`Stream`] of [`ActorEvent`]s. Ends after [`ActorEvent::Stopped`] or [`ActorEvent::NodeDown`], and with the node of
-/// whoever follows.
+/// A [`Stream`] of [`ActorEvent`]s. Ends after [`ActorEvent::Stopped`] or [`ActorEvent::NodeDown`],
+/// or when the local node shuts down.
 pub struct Monitor {
     events: BoxStream<'static, ActorEvent>,
 }
@@ -93,15 +90,15 @@ impl std::fmt::Debug for Monitor {
 
 impl Monitor {
     pub(crate) fn new(mesh: &Mesh, node: NodeId, incarnation: Incarnation, name: String) -> Self {
-        let watching = Watching::new(mesh, node, incarnation, name);
-        let events = futures::stream::unfold(watching, |mut watching| async move {
-            let event = watching.next().await?;
-            Some((event, watching))
+        let state = MonitorState::new(mesh, node, incarnation, name);
+        let events = futures::stream::unfold(state, |mut state| async move {
+            let event = state.next().await?;
+            Some((event, state))
         });
         Self { events: events.boxed() }
     }
 
-    /// The next event; `None` after the last one.
+    /// Returns the next event, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<ActorEvent> {
         self.events.next().await
     }
@@ -110,66 +107,66 @@ impl Monitor {
 impl Stream for Monitor {
     type Item = ActorEvent;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Poller<'_>) -> Poll<Option<ActorEvent>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut std::task::Context<'_>) -> Poll<Option<ActorEvent>> {
         self.events.poll_next_unpin(cx)
     }
 }
 
-struct Watching {
+struct MonitorState {
     mesh: Mesh,
     node: NodeId,
     incarnation: Incarnation,
     name: String,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    seen: Option<Life>,
-    rx: Option<(StreamRx, StreamTx)>,
-    waiting: VecDeque<ActorEvent>,
-    over: bool,
+    last_status: Option<ActorStatus>,
+    subscription: Option<(StreamRx, StreamTx)>,
+    pending: VecDeque<ActorEvent>,
+    done: bool,
 }
 
-/// Resolves when one life of an actor is over, for whatever reason; `number` counts from 1.
-pub(crate) async fn life_over(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: &str, number: u64) {
-    let mut watching = Watching::new(mesh, node.clone(), incarnation, name.to_owned());
-    while !watching.over && !watching.seen.is_some_and(|life| life.is_over(number)) {
-        watching.step().await;
+/// Waits until the given epoch of an actor has ended, for any reason.
+pub(crate) async fn wait_for_exit(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: &str, epoch: u64) {
+    let mut state = MonitorState::new(mesh, node.clone(), incarnation, name.to_owned());
+    while !state.done && !state.last_status.is_some_and(|status| status.has_exited(epoch)) {
+        state.step().await;
     }
 }
 
-impl Watching {
+impl MonitorState {
     fn new(mesh: &Mesh, node: NodeId, incarnation: Incarnation, name: String) -> Self {
-        let (snapshots, waiting) = (mesh.watch(), VecDeque::new());
-        Self { mesh: mesh.clone(), node, incarnation, name, snapshots, seen: None, rx: None, waiting, over: false }
+        let (snapshots, pending) = (mesh.watch(), VecDeque::new());
+        Self { mesh: mesh.clone(), node, incarnation, name, snapshots, last_status: None, subscription: None, pending, done: false }
     }
 
     async fn next(&mut self) -> Option<ActorEvent> {
         loop {
-            if let Some(event) = self.waiting.pop_front() {
+            if let Some(event) = self.pending.pop_front() {
                 return Some(event);
             }
-            if self.over {
+            if self.done {
                 return None;
             }
             self.step().await;
         }
     }
 
-    /// Waits for one piece of news, from the actor's node or from the directory.
+    /// Processes one update from the actor's node or from the directory.
     async fn step(&mut self) {
-        if self.is_down() {
-            self.over = true;
-            return self.waiting.push_back(ActorEvent::NodeDown);
+        if self.is_node_down() {
+            self.done = true;
+            return self.pending.push_back(ActorEvent::NodeDown);
         }
-        match self.rx.as_mut() {
+        match self.subscription.as_mut() {
             None => self.subscribe().await,
             Some((rx, _tx)) => tokio::select! {
-                heard = rx.recv() => self.hear(heard),
-                changed = self.snapshots.changed() => self.over |= changed.is_err(),
-                () = self.mesh.ended() => self.over = true,
+                received = rx.recv() => self.handle_frame(received),
+                changed = self.snapshots.changed() => self.done |= changed.is_err(),
+                () = self.mesh.stopped() => self.done = true,
             },
         }
     }
 
-    fn is_down(&self) -> bool {
+    fn is_node_down(&self) -> bool {
         if self.node == *self.mesh.node() {
             return self.incarnation != self.mesh.incarnation();
         }
@@ -178,91 +175,91 @@ impl Watching {
     }
 
     async fn subscribe(&mut self) {
-        let Ok(endpoint) = EndpointName::new(MONITOR_ENDPOINT) else { return self.over = true };
-        let Ok(body) = encode_reply(&self.name) else { return self.over = true };
+        let Ok(endpoint) = EndpointName::new(MONITOR_ENDPOINT) else { return self.done = true };
+        let Ok(body) = encode_reply(&self.name) else { return self.done = true };
         let context = Context::subscription(RequestId(rand::random()));
         match self.mesh.open(&self.node, self.incarnation, &endpoint, context, body).await {
             Ok(opened) => {
-                self.rx = Some((opened.rx, opened.tx));
-                self.hear(Some(Ok(opened.reply)));
+                self.subscription = Some((opened.rx, opened.tx));
+                self.handle_frame(Some(Ok(opened.reply)));
             }
-            Err(StreamError::Rejected(fault)) if fault.kind == FaultKind::NotFound => self.ended(),
+            Err(StreamError::Rejected(error)) if error.kind == RpcErrorKind::NotFound => self.mark_stopped(),
             Err(error) => {
-                tracing::debug!(actor = %self.name, node = %self.node, %error, "not monitored now");
+                tracing::debug!(actor = %self.name, node = %self.node, %error, "monitor subscription failed; retrying");
                 tokio::select! {
-                    () = tokio::time::sleep(TRY_AGAIN) => {}
-                    changed = self.snapshots.changed() => self.over |= changed.is_err(),
-                    () = self.mesh.ended() => self.over = true,
+                    () = tokio::time::sleep(RESUBSCRIBE_INTERVAL) => {}
+                    changed = self.snapshots.changed() => self.done |= changed.is_err(),
+                    () = self.mesh.stopped() => self.done = true,
                 }
             }
         }
     }
 
-    fn hear(&mut self, heard: Option<Result<Bytes, StreamError>>) {
-        match heard {
-            Some(Ok(frame)) => match decode::<Life>(&frame) {
-                Ok(life) => {
-                    self.waiting.extend(news(self.seen, life));
-                    self.over |= life.ended;
-                    self.seen = Some(life);
+    fn handle_frame(&mut self, received: Option<Result<Bytes, StreamError>>) {
+        match received {
+            Some(Ok(frame)) => match decode::<ActorStatus>(&frame) {
+                Ok(status) => {
+                    self.pending.extend(transition_events(self.last_status, status));
+                    self.done |= status.terminated;
+                    self.last_status = Some(status);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "news of an actor cannot be read");
-                    self.rx = None;
+                    tracing::warn!(%error, "failed to decode actor status");
+                    self.subscription = None;
                 }
             },
-            None => self.ended(),
-            Some(Err(_)) => self.rx = None,
+            None => self.mark_stopped(),
+            Some(Err(_)) => self.subscription = None,
         }
     }
 
-    fn ended(&mut self) {
-        self.over = true;
-        self.waiting.push_back(ActorEvent::Stopped(StopReason::Unknown));
+    fn mark_stopped(&mut self) {
+        self.done = true;
+        self.pending.push_back(ActorEvent::Stopped(StopReason::Unknown));
     }
 }
 
-/// Lets other nodes, and this one, follow the actors of this node.
+/// Registers the endpoint that streams the status of this node's actors.
 pub(crate) fn serve(mesh: &Mesh) {
     if let Ok(endpoint) = EndpointName::new(MONITOR_ENDPOINT) {
-        mesh.endpoints().serve(endpoint, Arc::new(MonitorDoor(mesh.downgrade())));
+        mesh.endpoints().serve(endpoint, Arc::new(MonitorHandler(mesh.downgrade())));
     }
 }
 
-struct MonitorDoor(WeakMesh);
+struct MonitorHandler(WeakMesh);
 
-impl StreamHandler for MonitorDoor {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
-        let life = decode_request::<String>(&incoming.body).and_then(|name| {
+impl StreamHandler for MonitorHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        let status = decode_request::<String>(&incoming.body).and_then(|name| {
             let mesh = self.0.upgrade();
-            let life = mesh.and_then(|mesh| Programs::of(&mesh).life(&name));
-            life.ok_or_else(|| Fault::new(FaultKind::NotFound, format!("no actor {name:?} on this node")))
+            let status = mesh.and_then(|mesh| SdkRegistry::from_mesh(&mesh).status(&name));
+            status.ok_or_else(|| RpcError::new(RpcErrorKind::NotFound, format!("no actor {name:?} on this node")))
         });
         async move {
-            match life {
-                Ok(life) => tell(incoming, life).await,
-                Err(fault) => incoming.acceptor.reject(fault),
+            match status {
+                Ok(status) => stream_status(incoming, status).await,
+                Err(error) => incoming.acceptor.reject(error),
             }
         }
         .boxed()
     }
 }
 
-async fn tell(incoming: Incoming, mut life: watch::Receiver<Life>) {
-    let mut now = *life.borrow_and_update();
-    let Ok(first) = encode_reply(&now) else { return };
+async fn stream_status(incoming: IncomingStream, mut status: watch::Receiver<ActorStatus>) {
+    let mut current = *status.borrow_and_update();
+    let Ok(first) = encode_reply(&current) else { return };
     let Some((tx, _rx)) = incoming.acceptor.accept(first) else { return };
-    while !now.ended {
+    while !current.terminated {
         tokio::select! {
             _reason = tx.cancelled() => return,
-            changed = life.changed() => {
+            changed = status.changed() => {
                 if changed.is_err() {
                     break;
                 }
             }
         }
-        now = *life.borrow_and_update();
-        let Ok(frame) = encode_reply(&now) else { return };
+        current = *status.borrow_and_update();
+        let Ok(frame) = encode_reply(&current) else { return };
         if tx.send(frame).await.is_err() {
             return;
         }
@@ -275,23 +272,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn news_count_every_restart_and_end_once() {
-        let life = |starts, running, ended| Life { starts, running, ended, ..Life::default() };
-        assert_eq!(news(None, life(1, true, false)), [ActorEvent::Started]);
-        assert_eq!(news(None, life(4, true, false)), [ActorEvent::Started]);
-        assert_eq!(news(None, life(0, false, false)), []);
-        assert_eq!(news(Some(life(0, false, false)), life(1, true, false)), [ActorEvent::Started]);
-        assert_eq!(news(Some(life(1, true, false)), life(1, false, false)), []);
-        assert_eq!(news(Some(life(1, true, false)), life(3, true, false)), [ActorEvent::Restarted { restarts: 2 }]);
-        let asked = Life { why: Some(StopReason::Asked), ..life(3, false, true) };
-        assert_eq!(news(Some(life(3, true, false)), asked), [ActorEvent::Stopped(StopReason::Asked)]);
-        assert_eq!(news(Some(life(3, false, true)), life(3, false, true)), []);
+    fn transitions_count_all_restarts_and_emit_stopped_once() {
+        let status = |starts, running, terminated| ActorStatus { starts, running, terminated, ..ActorStatus::default() };
+        assert_eq!(transition_events(None, status(1, true, false)), [ActorEvent::Started]);
+        assert_eq!(transition_events(None, status(4, true, false)), [ActorEvent::Started]);
+        assert_eq!(transition_events(None, status(0, false, false)), []);
+        assert_eq!(transition_events(Some(status(0, false, false)), status(1, true, false)), [ActorEvent::Started]);
+        assert_eq!(transition_events(Some(status(1, true, false)), status(1, false, false)), []);
+        assert_eq!(transition_events(Some(status(1, true, false)), status(3, true, false)), [ActorEvent::Restarted { restarts: 2 }]);
+        let stopped = ActorStatus { stop_reason: Some(StopReason::Requested), ..status(3, false, true) };
+        assert_eq!(transition_events(Some(status(3, true, false)), stopped), [ActorEvent::Stopped(StopReason::Requested)]);
+        assert_eq!(transition_events(Some(status(3, false, true)), status(3, false, true)), []);
     }
 
     #[test]
-    fn a_life_is_over_by_its_number_or_with_the_actor() {
-        let life = Life { begun: 3, over: 2, ..Life::default() };
-        assert_eq!([1, 2, 3].map(|number| life.is_over(number)), [true, true, false]);
-        assert!(Life { ended: true, ..life }.is_over(3));
+    fn termination_ends_every_epoch() {
+        let status = ActorStatus { epoch: 3, last_exited_epoch: 2, ..ActorStatus::default() };
+        assert_eq!([1, 2, 3].map(|epoch| status.has_exited(epoch)), [true, true, false]);
+        assert!(ActorStatus { terminated: true, ..status }.has_exited(3));
     }
 }

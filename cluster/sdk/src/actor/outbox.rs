@@ -1,9 +1,9 @@
-//! Messages to actors on other nodes, sent without waiting for an answer.
+//! Ordered, at-most-once delivery of one-way messages to remote actors.
 //!
-//! An [`Outbox`] belongs to one [`crate::RemoteActor`] and its clones. While it holds messages, a task of the node's
-//! handler set sends them, in order, over one stream, and closes it once the other side has taken them all into the
-//! actor's mailbox. Bounds: [`MESSAGES_MAX`] messages and [`BYTES_MAX`] bytes an outbox; behind it the stream's window
-//! and the actor's mailbox, so a slow actor fills its senders' outboxes and no memory. Delivery is at most once.
+//! A [`crate::RemoteActor`] and its clones share one bounded [`Outbox`]. While it is non-empty, a
+//! task flushes it over a single stream, which closes once every message is in the remote mailbox.
+//! A slow actor applies backpressure through its mailbox and the stream window until the outbox is
+//! full.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,256 +32,251 @@ use crate::context::current_call;
 use crate::codec::decode_request;
 use crate::codec::encode;
 use crate::error::CallError;
-use crate::error::DirectoryFault;
-use crate::error::RequestFault;
-use crate::server::admission::Pass;
-use crate::server::handlers::Asked;
-use crate::server::handlers::Run;
+use crate::error::DirectoryError;
+use crate::error::RequestError;
+use crate::server::admission::RequestPermit;
+use crate::server::handlers::AdmittedRequest;
+use crate::server::handlers::HandlerFn;
 use crate::discovery::instances::InstanceId;
-use super::lifecycle::Life;
+use super::lifecycle::ActorStatus;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Advice;
+use starling_cluster::transport::stream::RetryAdvice;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_cluster::transport::stream::StreamError;
-use starling_cluster::limits::FRAME_PAYLOAD_MAX;
+use starling_cluster::limits::MAX_FRAME_PAYLOAD;
 use crate::server::drain::DrainState;
 
-/// Messages that wait for one actor on this node.
-const MESSAGES_MAX: usize = 1_024;
-/// Their bytes.
-const BYTES_MAX: usize = 16 << 20;
-/// Between two tries to reach the node.
-const TRY_AGAIN: Duration = Duration::from_millis(100);
-/// The longest such wait.
-const TRY_AGAIN_MAX: Duration = Duration::from_secs(2);
-/// How long a refusal answers further messages at once.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const MAX_QUEUED_MESSAGES: usize = 1_024;
+const MAX_QUEUED_BYTES: usize = 16 << 20;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// How long sends fail fast after a permanent delivery error.
+const REJECTION_TTL: Duration = Duration::from_secs(1);
 
-/// Why a message was not taken for sending.
+/// Error returned by [`crate::RemoteActor::send`]. The message was not queued.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum TellError {
-    /// The directory knows that the actor's node is down or in another life.
+pub enum SendError {
+    /// The actor's node is down or has restarted.
     #[error(transparent)]
-    Directory(#[from] DirectoryFault),
-    /// The outbox is full: the actor or the way to it is slow.
-    #[error("{MESSAGES_MAX} messages or {} MiB wait for this actor already", BYTES_MAX >> 20)]
+    Directory(#[from] DirectoryError),
+    /// The outbox is full because the actor or the network is slow.
+    #[error("outbox is full (limit: {MAX_QUEUED_MESSAGES} messages or {} MiB)", MAX_QUEUED_BYTES >> 20)]
     Full,
-    /// The last message came to a node where no such actor runs.
-    #[error("no actor {name:?} runs on {node}")]
+    /// A recent delivery failed because the actor does not exist.
+    #[error("actor {name:?} not found on node {node}")]
     NoActor {
-        /// The node.
+        /// The destination node.
         node: NodeId,
-        /// The actor.
+        /// The actor's name.
         name: String,
     },
-    /// The message cannot be sent: it cannot be encoded, or is too large.
+    /// The message failed to encode or is too large.
     #[error(transparent)]
-    Message(RequestFault),
-    /// This node has ended, or works on too much.
-    #[error("this node sends nothing now")]
+    Message(RequestError),
+    /// The local node has shut down or reached its task limit.
+    #[error("local node is shut down or overloaded")]
     Closed,
 }
 
-impl TellError {
-    /// What may be tried next. The message was not sent.
+impl SendError {
+    /// Returns whether and how to retry.
     #[must_use]
-    pub fn advice(&self) -> Advice {
+    pub fn advice(&self) -> RetryAdvice {
         match self {
-            Self::Directory(fault) => CallError::Directory(fault.clone()).advice(),
-            Self::Full => Advice::RetryAfter(100),
-            Self::NoActor { .. } | Self::Message(_) | Self::Closed => Advice::GiveUp,
+            Self::Directory(error) => CallError::Directory(error.clone()).advice(),
+            Self::Full => RetryAdvice::RetryAfter(100),
+            Self::NoActor { .. } | Self::Message(_) | Self::Closed => RetryAdvice::GiveUp,
         }
     }
 }
 
-/// One message on the wire.
 #[derive(Serialize, Deserialize)]
-struct Told {
-    /// The call that it was sent in.
+struct WireMessage {
+    /// Context of the sender's current call, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     context: Option<Context>,
     body: ByteBuf,
 }
 
-/// Messages on their way to one actor.
+/// Queue of encoded messages for one remote actor.
 #[derive(Debug)]
 pub(crate) struct Outbox {
-    to: InstanceId,
+    destination: InstanceId,
     name: String,
-    state: Mutex<State>,
+    state: Mutex<OutboxState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct OutboxState {
     queue: VecDeque<Bytes>,
     bytes: usize,
-    sending: bool,
-    /// Answers what is told until then.
-    refused: Option<(Instant, TellError)>,
+    flushing: bool,
+    /// A cached delivery error and its expiry.
+    rejection: Option<(Instant, SendError)>,
 }
 
 impl Outbox {
-    pub(crate) fn new(to: InstanceId, name: String) -> Arc<Self> {
-        Arc::new(Self { to, name, state: Mutex::default() })
+    pub(crate) fn new(destination: InstanceId, name: String) -> Arc<Self> {
+        Arc::new(Self { destination, name, state: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, OutboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a message, and sees to it that somebody sends it.
-    pub(crate) fn put(self: &Arc<Self>, mesh: &Mesh, message: &impl Serialize) -> Result<(), TellError> {
-        let frame = frame(message).map_err(TellError::Message)?;
-        mesh.lives(&self.to.node, self.to.incarnation).map_err(|error| self.refusal(&error))?;
+    /// Queues a message and starts the flush task if it is not running.
+    pub(crate) fn push(self: &Arc<Self>, mesh: &Mesh, message: &impl Serialize) -> Result<(), SendError> {
+        let frame = encode_message(message).map_err(SendError::Message)?;
+        mesh.check_alive(&self.destination.node, self.destination.incarnation).map_err(|error| self.to_send_error(&error))?;
         {
             let mut state = self.lock();
-            match &state.refused {
+            match &state.rejection {
                 Some((until, error)) if Instant::now() < *until => return Err(error.clone()),
-                _ => state.refused = None,
+                _ => state.rejection = None,
             }
-            if state.queue.len() >= MESSAGES_MAX || state.bytes + frame.len() > BYTES_MAX {
-                return Err(TellError::Full);
+            if state.queue.len() >= MAX_QUEUED_MESSAGES || state.bytes + frame.len() > MAX_QUEUED_BYTES {
+                return Err(SendError::Full);
             }
             state.bytes += frame.len();
             state.queue.push_back(frame);
-            if std::mem::replace(&mut state.sending, true) {
+            if std::mem::replace(&mut state.flushing, true) {
                 return Ok(());
             }
         }
-        // Counted before it is started: whoever waits for the outboxes sees it.
-        let Ok(pass) = DrainState::of(mesh).outgoing().enter() else {
-            self.give_up(None, "closed");
-            return Err(TellError::Closed);
+        // Acquire the permit before spawning, so that a concurrent drain waits for the task.
+        let Ok(permit) = DrainState::from_mesh(mesh).outgoing().try_acquire() else {
+            self.discard_all(None, "closed");
+            return Err(SendError::Closed);
         };
-        let sending = Sending { outbox: self.clone(), mesh: mesh.clone(), over: false, _pass: pass };
-        if mesh.spawn_handler(sending.run()) {
+        let task = FlushTask { outbox: self.clone(), mesh: mesh.clone(), completed: false, _permit: permit };
+        if mesh.spawn_handler(task.run()) {
             return Ok(());
         }
-        // The task set is closed or full; its future was dropped and has lost what was here.
-        Err(TellError::Closed)
+        // The task set is closed or full. Dropping the task has discarded the queue.
+        Err(SendError::Closed)
     }
 
-    fn refusal(&self, error: &StreamError) -> TellError {
+    fn to_send_error(&self, error: &StreamError) -> SendError {
         match CallError::from(error.clone()) {
-            CallError::Directory(fault) => fault.into(),
-            CallError::Request(_) => TellError::NoActor { node: self.to.node.clone(), name: self.name.clone() },
+            CallError::Directory(error) => error.into(),
+            CallError::Request(_) => SendError::NoActor { node: self.destination.node.clone(), name: self.name.clone() },
         }
     }
 
-    /// The first message, or the end of sending.
-    fn first(&self) -> Option<Bytes> {
+    /// Pops a message, or atomically marks the flush as finished if the queue is empty.
+    fn pop_or_finish(&self) -> Option<Bytes> {
         let mut state = self.lock();
         let first = state.queue.pop_front();
         match &first {
             Some(frame) => state.bytes -= frame.len(),
-            None => state.sending = false,
+            None => state.flushing = false,
         }
         first
     }
 
-    fn put_back(&self, frame: Bytes) {
+    fn requeue(&self, frame: Bytes) {
         let mut state = self.lock();
         state.bytes += frame.len();
         state.queue.push_front(frame);
     }
 
-    fn next(&self) -> Option<Bytes> {
+    fn pop(&self) -> Option<Bytes> {
         let mut state = self.lock();
         let next = state.queue.pop_front()?;
         state.bytes -= next.len();
         Some(next)
     }
 
-    /// Nothing that waits will arrive.
-    fn give_up(&self, refused: Option<TellError>, reason: &'static str) {
+    /// Drops all queued messages and records the loss.
+    fn discard_all(&self, rejection: Option<SendError>, reason: &'static str) {
         let mut state = self.lock();
-        let lost = state.queue.len() as u64;
+        let dropped = state.queue.len() as u64;
         state.queue.clear();
-        (state.bytes, state.sending) = (0, false);
-        state.refused = refused.map(|error| (Instant::now() + REFUSED_FOR, error));
+        (state.bytes, state.flushing) = (0, false);
+        state.rejection = rejection.map(|error| (Instant::now() + REJECTION_TTL, error));
         drop(state);
-        if lost > 0 {
-            metrics::counter!(Metric::ProgramTellsLost.name(), "reason" => reason).increment(lost);
-            tracing::warn!(to = %self.to, lost, reason, "messages were not delivered");
+        if dropped > 0 {
+            metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => reason).increment(dropped);
+            tracing::warn!(to = %self.destination, dropped, reason, "dropped undeliverable actor messages");
         }
     }
 }
 
-fn frame(message: &impl Serialize) -> Result<Bytes, RequestFault> {
+fn encode_message(message: &impl Serialize) -> Result<Bytes, RequestError> {
     let body = ByteBuf::from(Vec::from(encode(message)?));
-    let frame = encode(&Told { context: current_call().map(|call| call.child()), body })?;
-    if frame.len() > FRAME_PAYLOAD_MAX {
-        return Err(RequestFault::TooLarge { len: frame.len(), limit: FRAME_PAYLOAD_MAX });
+    let frame = encode(&WireMessage { context: current_call().map(|call| call.child()), body })?;
+    if frame.len() > MAX_FRAME_PAYLOAD {
+        return Err(RequestError::TooLarge { len: frame.len(), limit: MAX_FRAME_PAYLOAD });
     }
     Ok(frame)
 }
 
-/// The task that empties an outbox. Dropped early, it loses what is in it.
-struct Sending {
+/// Flushes an outbox. Discards the remaining messages if dropped before completion.
+struct FlushTask {
     outbox: Arc<Outbox>,
     mesh: Mesh,
-    over: bool,
-    _pass: Pass,
+    completed: bool,
+    _permit: RequestPermit,
 }
 
-impl Drop for Sending {
+impl Drop for FlushTask {
     fn drop(&mut self) {
-        if !self.over {
-            self.outbox.give_up(None, "the node ended");
+        if !self.completed {
+            self.outbox.discard_all(None, "the node ended");
         }
     }
 }
 
-impl Sending {
+impl FlushTask {
     async fn run(mut self) {
         self.send_all().await;
-        // Somebody else may be sending by now.
-        self.over = true;
+        // Another flush task may own the queue by now, so `drop` must not clear it.
+        self.completed = true;
     }
 
     async fn send_all(&self) {
-        let mut wait = TRY_AGAIN;
-        while let Some(first) = self.outbox.first() {
-            match self.burst(first).await {
-                Ok(()) => wait = TRY_AGAIN,
-                Err(error) if self.is_final(&error) => {
-                    let refusal = self.outbox.refusal(&error);
-                    // The message that met the refusal is lost as well.
-                    metrics::counter!(Metric::ProgramTellsLost.name(), "reason" => error.label()).increment(1);
-                    return self.outbox.give_up(Some(refusal), error.label());
+        let mut backoff = INITIAL_BACKOFF;
+        while let Some(first) = self.outbox.pop_or_finish() {
+            match self.send_batch(first).await {
+                Ok(()) => backoff = INITIAL_BACKOFF,
+                Err(error) if self.is_permanent(&error) => {
+                    let rejection = self.outbox.to_send_error(&error);
+                    // Count the rejected message too.
+                    metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => error.label()).increment(1);
+                    return self.outbox.discard_all(Some(rejection), error.label());
                 }
                 Err(error) => {
-                    tracing::debug!(to = %self.outbox.to, %error, "messages wait");
-                    sleep(wait).await;
-                    wait = (wait * 2).min(TRY_AGAIN_MAX);
+                    tracing::debug!(to = %self.outbox.destination, %error, "failed to deliver actor messages; retrying");
+                    sleep(backoff).await;
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
                 }
             }
         }
     }
 
-    /// Sends until the outbox is empty, and waits until the other side has taken it all.
-    async fn burst(&self, first: Bytes) -> Result<(), StreamError> {
-        let InstanceId { node, incarnation, endpoint } = &self.outbox.to;
+    /// Sends until the outbox is empty, then waits for the receiver's acknowledgment.
+    async fn send_batch(&self, first: Bytes) -> Result<(), StreamError> {
+        let InstanceId { node, incarnation, endpoint } = &self.outbox.destination;
         let context = Context::subscription(RequestId(rand::random()));
         let opened = self.mesh.open(node, *incarnation, endpoint, context, Bytes::new()).await;
-        let Opened { tx, mut rx, .. } = match opened {
+        let OpenedStream { tx, mut rx, .. } = match opened {
             Ok(opened) => opened,
             Err(error) => {
-                self.outbox.put_back(first);
+                self.outbox.requeue(first);
                 return Err(error);
             }
         };
         let mut next = Some(first);
         while let Some(frame) = next {
             if let Err(error) = tx.send(frame.clone()).await {
-                // Not sent: it goes first on the next stream.
-                self.outbox.put_back(frame);
+                // The frame was not sent, so resending cannot duplicate it.
+                self.outbox.requeue(frame);
                 return Err(error);
             }
-            next = self.outbox.next();
+            next = self.outbox.pop();
         }
         tx.end();
         match rx.recv().await {
@@ -290,32 +285,32 @@ impl Sending {
         }
     }
 
-    /// Whether a later try cannot reach this life of the actor.
-    fn is_final(&self, error: &StreamError) -> bool {
+    /// Returns whether retrying against this node incarnation cannot succeed.
+    fn is_permanent(&self, error: &StreamError) -> bool {
         match error {
             StreamError::UnknownNode(_) | StreamError::Down { .. } => true,
-            StreamError::Stale { wanted, current, .. } => wanted < current,
-            StreamError::Rejected(fault) | StreamError::Failed(fault) => {
-                matches!(fault.kind, FaultKind::NotFound | FaultKind::StaleIncarnation)
+            StreamError::Stale { requested, current, .. } => requested < current,
+            StreamError::Rejected(error) | StreamError::Failed(error) => {
+                matches!(error.kind, RpcErrorKind::NotFound | RpcErrorKind::StaleIncarnation)
             }
             _ => false,
         }
     }
 }
 
-/// The other side: puts messages into the mailbox as they come, while there is room and the actor runs.
-pub(crate) fn listen<A: Actor>(mailbox: Mailbox<A>, life: Arc<watch::Sender<Life>>) -> Arc<Run> {
-    Arc::new(move |asked: Asked| {
-        let (mailbox, life) = (mailbox.clone(), life.subscribe());
+/// Returns the handler that forwards a stream of one-way messages to the actor's mailbox.
+pub(crate) fn receive_handler<A: Actor>(mailbox: Mailbox<A>, status: Arc<watch::Sender<ActorStatus>>) -> Arc<HandlerFn> {
+    Arc::new(move |request: AdmittedRequest| {
+        let (mailbox, status) = (mailbox.clone(), status.subscribe());
         async move {
-            let Some((tx, mut rx)) = asked.acceptor.accept(Bytes::new()) else { return };
-            let peer = asked.peer;
+            let Some((tx, mut rx)) = request.acceptor.accept(Bytes::new()) else { return };
+            let peer = request.peer;
             while let Some(frame) = rx.recv().await {
                 let Ok(frame) = frame else { return };
-                match take(&mailbox, life.clone(), &peer, &frame).await {
+                match deliver(&mailbox, status.clone(), &peer, &frame).await {
                     Ok(()) => {}
-                    Err(fault) if fault.kind == FaultKind::NotFound => return tx.fail(fault),
-                    Err(fault) => tracing::warn!(%peer, %fault, "a message to an actor was lost"),
+                    Err(error) if error.kind == RpcErrorKind::NotFound => return tx.fail(error),
+                    Err(error) => tracing::warn!(%peer, %error, "dropped incoming actor message"),
                 }
             }
             tx.end();
@@ -324,19 +319,19 @@ pub(crate) fn listen<A: Actor>(mailbox: Mailbox<A>, life: Arc<watch::Sender<Life
     })
 }
 
-async fn take<A: Actor>(
+async fn deliver<A: Actor>(
     mailbox: &Mailbox<A>,
-    mut life: watch::Receiver<Life>,
+    mut status: watch::Receiver<ActorStatus>,
     peer: &NodeId,
     frame: &[u8],
-) -> Result<(), Fault> {
-    let Told { context, body } = decode_request(frame)?;
+) -> Result<(), RpcError> {
+    let WireMessage { context, body } = decode_request(frame)?;
     let request: A::Request = decode_request(&body)?;
     let call = context.map(|context| CallInfo::new(peer.clone(), context));
-    // One that is being restarted is waited for; its sender's queues are bounded.
-    match life.wait_for(|life| life.running || life.ended).await {
-        Ok(life) if life.running => {}
-        _ => return Err(Fault::new(FaultKind::NotFound, "the actor has ended")),
+    // Wait out a restart. The sender's queues are bounded.
+    match status.wait_for(|status| status.running || status.terminated).await {
+        Ok(status) if status.running => {}
+        _ => return Err(RpcError::new(RpcErrorKind::NotFound, "actor has terminated")),
     }
-    mailbox.take(request, call).await
+    mailbox.enqueue(request, call).await
 }

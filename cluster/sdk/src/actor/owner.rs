@@ -10,32 +10,32 @@ use starling_ids::NodeId;
 
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
 tokio::task_local! {
-    static MYSELF: Arc<Myself>;
+    static CURRENT_ACTOR: Arc<ActorIdentity>;
 }
 
-/// The actor whose code runs, in the life that runs it.
+/// Identifies one epoch of an actor.
 #[derive(Debug)]
-pub(crate) struct Myself {
+pub(crate) struct ActorIdentity {
     pub(crate) node: NodeId,
     pub(crate) name: Arc<str>,
-    pub(crate) life: u64,
+    pub(crate) epoch: u64,
 }
 
-/// Runs an actor's code, so that what it starts elsewhere knows its owner.
-pub(crate) async fn as_actor<F: Future>(myself: Arc<Myself>, work: F) -> F::Output {
-    MYSELF.scope(myself, work).await
+/// Runs actor code with its identity set, so that it owns the linked actors it spawns.
+pub(crate) async fn with_actor_identity<F: Future>(identity: Arc<ActorIdentity>, future: F) -> F::Output {
+    CURRENT_ACTOR.scope(identity, future).await
 }
 
-/// Who a linked actor ends with.
+/// The actor or node whose exit stops a linked actor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
-    /// An actor there by its name, in its life of this number; none for the node itself.
+    /// Name and epoch of the owning actor, or `None` if the node is the owner.
     pub(crate) actor: Option<(String, u64)>,
 }
 
@@ -49,34 +49,34 @@ impl fmt::Display for Owner {
 }
 
 impl Owner {
-    /// The actor whose handler runs on this node, or this node.
+    /// Returns the currently executing actor if it belongs to this node, otherwise the node.
     pub(crate) fn current(mesh: &Mesh) -> Self {
-        let here = |myself: &Arc<Myself>| {
-            (myself.node == *mesh.node()).then(|| (myself.name.as_ref().to_owned(), myself.life))
+        let if_local = |identity: &Arc<ActorIdentity>| {
+            (identity.node == *mesh.node()).then(|| (identity.name.as_ref().to_owned(), identity.epoch))
         };
-        let actor = MYSELF.try_with(here).ok().flatten();
+        let actor = CURRENT_ACTOR.try_with(if_local).ok().flatten();
         Self { node: mesh.node().clone(), incarnation: mesh.incarnation(), actor }
     }
 
-    pub(super) fn is_gone(&self, snapshot: &Snapshot) -> bool {
+    pub(super) fn is_node_down(&self, snapshot: &Snapshot) -> bool {
         snapshot.node(&self.node).is_none_or(|view| view.record.incarnation != self.incarnation)
     }
 
-    /// Whether a child can be linked to it now: it is who asks, and it lives as far as this node knows.
-    pub(crate) fn check(&self, mesh: &Mesh, from: &NodeId) -> Result<(), Fault> {
-        if self.node != *from {
-            return Err(Fault::new(FaultKind::Invalid, format!("{from} cannot make {} an owner", self.node)));
+    /// Checks that the owner is on the requesting node and matches its current incarnation.
+    pub(crate) fn validate(&self, mesh: &Mesh, requester: &NodeId) -> Result<(), RpcError> {
+        if self.node != *requester {
+            return Err(RpcError::new(RpcErrorKind::Invalid, format!("node {requester} cannot link an actor to an owner on node {}", self.node)));
         }
         let snapshot = mesh.snapshot();
-        let known = snapshot.node(&self.node).map(|view| view.record.incarnation);
-        match known {
+        let known_incarnation = snapshot.node(&self.node).map(|view| view.record.incarnation);
+        match known_incarnation {
             Some(current) if current == self.incarnation => Ok(()),
             Some(current) if current > self.incarnation => {
                 let message = format!("{} is in incarnation {current}, not {}", self.node, self.incarnation);
-                Err(Fault::new(FaultKind::StaleIncarnation, message))
+                Err(RpcError::new(RpcErrorKind::StaleIncarnation, message))
             }
-            // Who asks is alive; the news of it is on its way.
-            _ => Err(Fault::new(FaultKind::Unavailable, format!("this node has not heard of {} yet", self.node))),
+            // The requester is alive, but gossip has not caught up.
+            _ => Err(RpcError::new(RpcErrorKind::Unavailable, format!("node {} is not in the local directory yet", self.node))),
         }
     }
 }

@@ -1,9 +1,8 @@
-//! Actors that end with their owner: an actor elsewhere, or a whole node.
+//! Stops linked actors when their owner exits.
 //!
-//! The node of the child keeps watch, so nothing has to reach it for the child to end: an owner that is gone from the
-//! directory, or whose life its own node calls over, takes its children with it. A broken link alone ends nobody.
-//! Parent: the root supervisor. Bounds: one task and one subscription an owner. If it dies: it is started again and
-//! reads who is owned from the book of actors.
+//! The child's node monitors the owner, so cleanup does not depend on a message from a dead node. A
+//! broken link alone stops nothing. The watcher runs under the root supervisor with one task per
+//! owner, and reloads the owners from the registry after a restart.
 
 use std::collections::BTreeMap;
 use ractor::ActorProcessingErr;
@@ -11,92 +10,91 @@ use ractor::ActorRef;
 use tokio::task::AbortHandle;
 use tokio::task::JoinSet;
 use super::lifecycle::StopReason;
-use super::monitor::life_over;
+use super::monitor::wait_for_exit;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::mesh::WeakMesh;
 use starling_cluster::supervision::FailureSignal;
 use starling_cluster::supervision::Handle;
 use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SuperviseError;
+use starling_cluster::supervision::SupervisorError;
 use starling_cluster::supervision::child;
-use super::registry::Programs;
+use super::registry::SdkRegistry;
 use super::owner::Owner;
 
-/// The actor.
-pub(crate) struct Owners;
+pub(crate) struct OwnerWatcher;
 
-pub(crate) struct OwnersMsg;
+pub(crate) struct OwnerWatcherMsg;
 
-impl ractor::Message for OwnersMsg {}
+impl ractor::Message for OwnerWatcherMsg {}
 
-impl ractor::Actor for Owners {
-    type Msg = OwnersMsg;
+impl ractor::Actor for OwnerWatcher {
+    type Msg = OwnerWatcherMsg;
     type State = JoinSet<()>;
     type Arguments = WeakMesh;
 
-    async fn pre_start(&self, myself: ActorRef<OwnersMsg>, mesh: WeakMesh) -> Result<JoinSet<()>, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<OwnerWatcherMsg>, mesh: WeakMesh) -> Result<JoinSet<()>, ActorProcessingErr> {
         let mut tasks = JoinSet::new();
         let signal = FailureSignal::new(&myself);
-        tasks.spawn(signal.monitor(keep_watch(mesh, signal.clone())));
+        tasks.spawn(signal.monitor(reconcile_watches(mesh, signal.clone())));
         Ok(tasks)
     }
 }
 
-/// Follows every owner that somebody has, and stops following those that nobody has any more.
-async fn keep_watch(mesh: WeakMesh, signal: FailureSignal) {
+/// Keeps one watch task for each owner of a local actor.
+async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
     let mut tasks = JoinSet::new();
-    let mut followed: BTreeMap<Owner, AbortHandle> = BTreeMap::new();
+    let mut watches: BTreeMap<Owner, AbortHandle> = BTreeMap::new();
     loop {
         let Some(strong) = mesh.upgrade() else { return };
-        let owners = Programs::of(&strong).owners();
-        followed.retain(|owner, task| {
-            let owned = owners.contains(owner);
-            if !owned {
+        let owners = SdkRegistry::from_mesh(&strong).owners();
+        watches.retain(|owner, task| {
+            let has_children = owners.contains(owner);
+            if !has_children {
                 task.abort();
             }
-            owned && !task.is_finished()
+            has_children && !task.is_finished()
         });
         for owner in owners {
-            let begin = |owner: &Owner| tasks.spawn(signal.monitor(follow(strong.clone(), owner.clone())));
-            followed.entry(owner).or_insert_with_key(begin);
+            let spawn_watch = |owner: &Owner| tasks.spawn(signal.monitor(stop_children_on_exit(strong.clone(), owner.clone())));
+            watches.entry(owner).or_insert_with_key(spawn_watch);
         }
-        let relook = Programs::of(&strong).relook();
+        let owners_changed = SdkRegistry::from_mesh(&strong).owners_changed();
         drop(strong);
         tokio::select! {
-            () = relook.notified() => {}
+            () = owners_changed.notified() => {}
             Some(_) = tasks.join_next() => {}
         }
     }
 }
 
-async fn follow(mesh: Mesh, owner: Owner) {
+async fn stop_children_on_exit(mesh: Mesh, owner: Owner) {
     match &owner.actor {
-        Some((name, life)) => life_over(&mesh, &owner.node, owner.incarnation, name, *life).await,
+        Some((name, epoch)) => wait_for_exit(&mesh, &owner.node, owner.incarnation, name, *epoch).await,
         None => {
             let mut snapshots = mesh.watch();
-            // An error is the end of this node, which stops its actors by itself.
-            if snapshots.wait_for(|snapshot| owner.is_gone(snapshot)).await.is_err() {
+            // The local node is shutting down, which stops its actors anyway.
+            if snapshots.wait_for(|snapshot| owner.is_node_down(snapshot)).await.is_err() {
                 return;
             }
         }
     }
-    for name in Programs::of(&mesh).owned_by(&owner) {
-        tracing::info!(actor = %name, %owner, "stopped: its owner is gone");
-        if let Err(fault) = Programs::of(&mesh).stop(&mesh, &name, StopReason::OwnerGone).await {
-            tracing::warn!(actor = %name, %fault, "an actor without an owner was not stopped");
+    for name in SdkRegistry::from_mesh(&mesh).owned_by(&owner) {
+        tracing::info!(actor = %name, %owner, "stopping linked actor: owner exited");
+        if let Err(error) = SdkRegistry::from_mesh(&mesh).stop(&mesh, &name, StopReason::OwnerExited).await {
+            tracing::warn!(actor = %name, %error, "failed to stop orphaned actor");
         }
     }
 }
 
-/// Starts to keep watch over owners, once.
-pub(crate) async fn watch_owners(mesh: &Mesh) -> Result<(), SuperviseError> {
+/// Starts the watcher on first use and makes it reload the owners.
+pub(crate) async fn watch_owners(mesh: &Mesh) -> Result<(), SupervisorError> {
     let start = || {
         let weak = mesh.downgrade();
-        let make = move || (Owners, weak.clone());
+        let make = move || (OwnerWatcher, weak.clone());
         mesh.supervisor().add(child("program-owners", "owners", Restart::Permanent, &Handle::new(), make))
     };
-    let programs = Programs::of(mesh);
-    programs.owners.get_or_try_init(start).await?;
-    programs.relook().notify_one();
+    let registry = SdkRegistry::from_mesh(mesh);
+    registry.owner_watcher.get_or_try_init(start).await?;
+    registry.owners_changed().notify_one();
     Ok(())
 }

@@ -8,58 +8,56 @@ use starling_ids::NameError;
 use thiserror::Error;
 use super::owner::Owner;
 use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SuperviseError;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::supervision::SupervisorError;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-/// Starts an actor on the node asked.
 pub(crate) const OP_SPAWN: &str = "program/spawn";
 
-/// Stops one.
 pub(crate) const OP_STOP: &str = "program/stop";
 
-/// Actors of programs on one node.
-pub(super) const ACTORS_MAX: usize = 16_384;
+/// Maximum number of SDK actors per node.
+pub(super) const MAX_ACTORS: usize = 16_384;
 
-/// Why an actor was not started.
+/// Error returned when spawning an actor fails.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SpawnError {
-    /// The name cannot be one.
+    /// The actor name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// The supervisor said no: the name is taken, or the start failed.
+    /// The name is already in use, or the actor failed to start.
     #[error(transparent)]
-    Supervise(#[from] SuperviseError),
-    /// Too many.
-    #[error("{ACTORS_MAX} actors of programs run on this node already")]
+    Supervise(#[from] SupervisorError),
+    /// The node has reached its actor limit.
+    #[error("node has reached its limit of {MAX_ACTORS} SDK actors")]
     Full,
-    /// The other node said no, or could not be asked.
+    /// The target node or factory rejected the request, or the node was unreachable.
     #[error(transparent)]
-    Refused(#[from] Fault),
+    Rejected(#[from] RpcError),
 }
 
-/// What another node asks for. The id makes a repeated question start one actor.
+/// A remote spawn request. `id` is an idempotency key.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SpawnRequest {
     pub(crate) factory: String,
     pub(crate) name: String,
     pub(crate) id: u64,
-    pub(crate) restart: Again,
+    pub(crate) restart: WireRestart,
     pub(crate) args: ByteBuf,
-    /// Who it ends with; none for a detached one.
+    /// `None` for a detached actor.
     #[serde(default)]
     pub(crate) owner: Option<Owner>,
 }
 
-/// [`Restart`] as it crosses the wire.
+/// Serializable form of [`Restart`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Again {
+pub(crate) enum WireRestart {
     Permanent,
     Transient,
     Temporary,
 }
 
-impl From<Restart> for Again {
+impl From<Restart> for WireRestart {
     fn from(restart: Restart) -> Self {
         match restart {
             Restart::Permanent => Self::Permanent,
@@ -69,33 +67,33 @@ impl From<Restart> for Again {
     }
 }
 
-/// Where an actor is asked by other nodes.
-pub(crate) fn endpoint_of(name: &str) -> Result<EndpointName, NameError> {
+/// Returns the endpoint on which an actor receives remote messages.
+pub(crate) fn actor_endpoint(name: &str) -> Result<EndpointName, NameError> {
     EndpointName::new(&format!("starling/program/{name}")).map_err(|_| {
         let value = name.chars().take(80).collect();
         NameError { field: "actor name", value, rule: "1 to 48 of a-z 0-9 . _ -, beginning with a letter or digit" }
     })
 }
 
-impl From<SpawnError> for Fault {
+impl From<SpawnError> for RpcError {
     fn from(error: SpawnError) -> Self {
         let kind = match &error {
-            SpawnError::Refused(fault) => return fault.clone(),
-            SpawnError::Name(_) | SpawnError::Supervise(SuperviseError::Duplicate(_)) => FaultKind::Invalid,
-            SpawnError::Full => FaultKind::Overloaded,
-            SpawnError::Supervise(SuperviseError::Unavailable(_)) => FaultKind::Unavailable,
-            SpawnError::Supervise(_) => FaultKind::Internal,
+            SpawnError::Rejected(rpc_error) => return rpc_error.clone(),
+            SpawnError::Name(_) | SpawnError::Supervise(SupervisorError::Duplicate(_)) => RpcErrorKind::Invalid,
+            SpawnError::Full => RpcErrorKind::Overloaded,
+            SpawnError::Supervise(SupervisorError::Unavailable(_)) => RpcErrorKind::Unavailable,
+            SpawnError::Supervise(_) => RpcErrorKind::Internal,
         };
-        Fault::new(kind, error.to_string())
+        RpcError::new(kind, error.to_string())
     }
 }
 
-impl From<Again> for Restart {
-    fn from(again: Again) -> Self {
-        match again {
-            Again::Permanent => Self::Permanent,
-            Again::Transient => Self::Transient,
-            Again::Temporary => Self::Temporary,
+impl From<WireRestart> for Restart {
+    fn from(restart: WireRestart) -> Self {
+        match restart {
+            WireRestart::Permanent => Self::Permanent,
+            WireRestart::Transient => Self::Transient,
+            WireRestart::Temporary => Self::Temporary,
         }
     }
 }

@@ -1,8 +1,7 @@
-//! What a node knows about its programs: their actors, their factories, and what runs in their handlers.
+//! Per-node registry of SDK actors and factories.
 //!
-//! Held by the node; written by [`crate::actor::spawn`] and read by everybody in this module. All actors of programs are
-//! children of the supervisor `programs`, which never gives up: one that fails over and over is slowed by its backoff
-//! and takes no other with it. Bounds: those of [`crate::actor::spawn`].
+//! All SDK actors run under the `programs` supervisor, which has no restart limit: a crash-looping
+//! actor backs off without affecting its siblings.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -19,68 +18,66 @@ use tokio::sync::Notify;
 use tokio::sync::OnceCell;
 use tokio::sync::watch;
 
-use super::lifecycle::Life;
+use super::lifecycle::ActorStatus;
 use super::lifecycle::StopReason;
 use crate::actor::owner::Owner;
 use super::protocol::SpawnError;
 use super::protocol::SpawnRequest;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::mesh::WeakMesh;
-use starling_cluster::supervision::Policy;
-use starling_cluster::supervision::SuperviseError;
+use starling_cluster::supervision::RestartPolicy;
+use starling_cluster::supervision::SupervisorError;
 use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::transport::stream::Endpoints;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_ids::suggest;
 use starling_cluster::mesh::Extension;
 use crate::server::drain::DrainState;
 
-pub(crate) type Factory = dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), Fault>> + Send + Sync;
+pub(crate) type ActorFactory = dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), RpcError>> + Send + Sync;
 
-/// One actor.
-pub(crate) struct Entry {
-    /// Of the request that started it.
-    pub(crate) id: u64,
-    pub(crate) life: Arc<watch::Sender<Life>>,
-    /// Who it ends with.
+pub(crate) struct ActorEntry {
+    /// Idempotency key of the spawn request.
+    pub(crate) spawn_id: u64,
+    pub(crate) status: Arc<watch::Sender<ActorStatus>>,
     pub(crate) owner: Option<Owner>,
 }
 
-type Book = Arc<Mutex<BTreeMap<String, Entry>>>;
+type ActorTable = Arc<Mutex<BTreeMap<String, ActorEntry>>>;
 
-/// What a node knows about its programs' actors.
+/// The node's SDK actors, their supervisor and the registered factories.
 #[derive(Default)]
-pub(crate) struct Programs {
+pub(crate) struct SdkRegistry {
     supervisor: OnceCell<SupervisorHandle>,
-    pub(super) owners: OnceCell<()>,
-    factories: RwLock<BTreeMap<String, Arc<Factory>>>,
-    actors: Book,
-    relook: Arc<Notify>,
+    pub(super) owner_watcher: OnceCell<()>,
+    factories: RwLock<BTreeMap<String, Arc<ActorFactory>>>,
+    actors: ActorTable,
+    owners_changed: Arc<Notify>,
 }
 
-impl Extension for Programs {}
+impl Extension for SdkRegistry {}
 
-impl Programs {
-    pub(crate) fn of(mesh: &Mesh) -> Arc<Self> {
+impl SdkRegistry {
+    pub(crate) fn from_mesh(mesh: &Mesh) -> Arc<Self> {
         mesh.extension()
     }
 
-    pub(crate) async fn supervisor(&self, mesh: &Mesh) -> Result<&SupervisorHandle, SuperviseError> {
-        // Crash loops are slowed by backoff; they never end the supervisor and with it everybody else's actors.
-        let policy = Policy { failures_max: usize::MAX, window: Duration::ZERO, ..Policy::default() };
+    pub(crate) async fn supervisor(&self, mesh: &Mesh) -> Result<&SupervisorHandle, SupervisorError> {
+        // Never escalate: that would stop unrelated actors.
+        let policy = RestartPolicy { max_failures: usize::MAX, window: Duration::ZERO, ..RestartPolicy::default() };
         self.supervisor.get_or_try_init(|| mesh.supervisor().child_supervisor("programs", policy)).await
     }
 
-    pub(crate) fn actors(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+    pub(crate) fn actors(&self) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
         lock(&self.actors)
     }
 
-    pub(crate) fn life(&self, name: &str) -> Option<watch::Receiver<Life>> {
-        self.actors().get(name).map(|entry| entry.life.subscribe())
+    pub(crate) fn status(&self, name: &str) -> Option<watch::Receiver<ActorStatus>> {
+        self.actors().get(name).map(|entry| entry.status.subscribe())
     }
 
-    /// Everybody who owns an actor here.
+    /// Returns the owners of all local linked actors.
     pub(crate) fn owners(&self) -> BTreeSet<Owner> {
         self.actors().values().filter_map(|entry| entry.owner.clone()).collect()
     }
@@ -91,106 +88,106 @@ impl Programs {
         owned.map(|(name, _)| name.clone()).collect()
     }
 
-    pub(crate) fn relook(&self) -> Arc<Notify> {
-        self.relook.clone()
+    pub(crate) fn owners_changed(&self) -> Arc<Notify> {
+        self.owners_changed.clone()
     }
 
-    pub(crate) fn add_factory(&self, name: &str, factory: Arc<Factory>) {
+    pub(crate) fn add_factory(&self, name: &str, factory: Arc<ActorFactory>) {
         self.factories.write().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), factory);
     }
 
-    /// The factory of a name, or what there is.
-    pub(crate) fn factory(&self, name: &str) -> Result<Arc<Factory>, Fault> {
+    /// Looks up a factory. The error suggests similar names.
+    pub(crate) fn factory(&self, name: &str) -> Result<Arc<ActorFactory>, RpcError> {
         let factories = self.factories.read().unwrap_or_else(PoisonError::into_inner);
         factories.get(name).cloned().ok_or_else(|| {
-            let hint = suggest::hint(name, factories.keys().map(String::as_str), "; it has registered none");
-            Fault::new(FaultKind::NotFound, format!("no factory {name:?} on this node{hint}"))
+            let hint = suggest::hint(name, factories.keys().map(String::as_str), "; no factories are registered");
+            RpcError::new(RpcErrorKind::NotFound, format!("no factory {name:?} on this node{hint}"))
         })
     }
 
-    pub(crate) async fn stop(&self, mesh: &Mesh, name: &str, why: StopReason) -> Result<bool, Fault> {
-        let supervisor = self.supervisor(mesh).await.map_err(|error| Fault::from(SpawnError::from(error)))?;
-        let life = self.actors().get(name).map(|entry| entry.life.clone());
-        if let Some(life) = &life {
-            life.send_modify(|life| life.why = life.why.or(Some(why)));
+    pub(crate) async fn stop(&self, mesh: &Mesh, name: &str, reason: StopReason) -> Result<bool, RpcError> {
+        let supervisor = self.supervisor(mesh).await.map_err(|error| RpcError::from(SpawnError::from(error)))?;
+        let status = self.actors().get(name).map(|entry| entry.status.clone());
+        if let Some(status) = &status {
+            status.send_modify(|status| status.stop_reason = status.stop_reason.or(Some(reason)));
         }
         match supervisor.remove(name).await {
             Ok(()) => {
-                if let Some(life) = life {
-                    // The supervisor answers just before it drops the specification; from then on the name is free.
-                    let mut life = life.subscribe();
-                    let ended = life.wait_for(|life| life.ended);
-                    let _over_either_way = tokio::time::timeout(Duration::from_secs(1), ended).await.is_ok();
+                if let Some(status) = status {
+                    // The supervisor replies just before it drops the child spec, which releases
+                    // the name.
+                    let mut status = status.subscribe();
+                    let terminated = status.wait_for(|status| status.terminated);
+                    let _terminated_in_time = tokio::time::timeout(Duration::from_secs(1), terminated).await.is_ok();
                 }
                 Ok(true)
             }
-            Err(SuperviseError::Unknown(_)) => Ok(false),
+            Err(SupervisorError::Unknown(_)) => Ok(false),
             Err(error) => Err(SpawnError::from(error).into()),
         }
     }
 
-    /// The guard that an actor's specification holds.
-    pub(crate) fn gone(
+    pub(crate) fn registration_guard(
         &self,
         mesh: &Mesh,
         name: &str,
         endpoint: &EndpointName,
-        life: Arc<watch::Sender<Life>>,
-    ) -> Gone {
-        Gone {
+        status: Arc<watch::Sender<ActorStatus>>,
+    ) -> RegistrationGuard {
+        RegistrationGuard {
             name: name.to_owned(),
             endpoint: endpoint.clone(),
             mesh: mesh.downgrade(),
             endpoints: mesh.endpoints().clone(),
             actors: self.actors.clone(),
-            drain: DrainState::of(mesh),
-            relook: self.relook.clone(),
-            life,
+            drain: DrainState::from_mesh(mesh),
+            owners_changed: self.owners_changed.clone(),
+            status,
         }
     }
 }
 
-/// Dropped when the supervisor has given an actor up for good: the last thing that held its specification is gone.
-pub(crate) struct Gone {
+/// Unregisters an actor on drop. Owned by the child spec, so it survives restarts.
+pub(crate) struct RegistrationGuard {
     name: String,
     endpoint: EndpointName,
     mesh: WeakMesh,
     endpoints: Endpoints,
-    actors: Book,
+    actors: ActorTable,
     drain: Arc<DrainState>,
-    relook: Arc<Notify>,
-    life: Arc<watch::Sender<Life>>,
+    owners_changed: Arc<Notify>,
+    status: Arc<watch::Sender<ActorStatus>>,
 }
 
-impl Drop for Gone {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         self.endpoints.remove(&self.endpoint);
         if let Some(mesh) = self.mesh.upgrade() {
-            forget_actor(&mesh, &self.endpoint);
+            unpublish_actor(&mesh, &self.endpoint);
         }
         lock(&self.actors).remove(&self.name);
-        let leaving = self.drain.check_staying().is_err();
-        self.life.send_modify(|life| {
-            let by_itself = if life.failed { StopReason::Failed } else { StopReason::Finished };
-            life.why = life.why.or(Some(if leaving { StopReason::Leaving } else { by_itself }));
-            life.running = false;
-            life.ended = true;
+        let leaving = self.drain.ensure_not_draining().is_err();
+        self.status.send_modify(|status| {
+            let exit_reason = if status.failed { StopReason::Failed } else { StopReason::Finished };
+            status.stop_reason = status.stop_reason.or(Some(if leaving { StopReason::NodeLeaving } else { exit_reason }));
+            status.running = false;
+            status.terminated = true;
         });
-        self.relook.notify_one();
+        self.owners_changed.notify_one();
     }
 }
 
-fn lock(actors: &Mutex<BTreeMap<String, Entry>>) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+fn lock(actors: &Mutex<BTreeMap<String, ActorEntry>>) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
     actors.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// An actor is no member of any group any more.
-pub(crate) fn forget_actor(mesh: &Mesh, endpoint: &EndpointName) {
-    if !mesh.own_record().instances.iter().any(|instance| instance.endpoint == *endpoint) {
+/// Removes an actor from the directory, and thereby from all groups.
+pub(crate) fn unpublish_actor(mesh: &Mesh, endpoint: &EndpointName) {
+    if !mesh.local_record().instances.iter().any(|instance| instance.endpoint == *endpoint) {
         return;
     }
-    let told = mesh.publish(|record| record.instances.retain(|instance| instance.endpoint != *endpoint));
-    if let Err(error) = told {
-        tracing::debug!(%error, "an actor was not unlisted");
+    let result = mesh.publish(|record| record.instances.retain(|instance| instance.endpoint != *endpoint));
+    if let Err(error) = result {
+        tracing::debug!(%error, "failed to remove actor from the directory");
     }
 }

@@ -1,7 +1,7 @@
-//! Actors on other nodes: start them by a factory's name, ask and tell them, follow them, stop them.
+//! Handles and spawn options for remote actors.
 //!
-//! Called by programs. Starting and stopping are control operations; requests are streams to the actor's own
-//! endpoint, in the incarnation that it was started in. Bounds: a deadline on each; one outbox a handle.
+//! Spawning and stopping are control operations. Messages use streams to the actor's endpoint and
+//! are pinned to one incarnation of its node.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -18,54 +18,57 @@ use crate::error::CallError;
 use crate::discovery::instances::InstanceId;
 use crate::actor::monitor::Monitor;
 use super::protocol::OP_STOP;
-use super::protocol::endpoint_of;
+use super::protocol::actor_endpoint;
 use crate::actor::outbox::Outbox;
-use crate::actor::outbox::TellError;
-use crate::client::balancer::Shared;
+use crate::actor::outbox::SendError;
+use crate::client::balancer::LoadBalancer;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::RpcError;
 
-/// With whom an actor that was started from elsewhere ends.
+/// Whether a remotely spawned actor stops with its owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Lifetime {
-    /// With its owner: the actor in whose code it was started, in that life of it, or else the program's node. It is
-    /// stopped when the owner ends or its node is declared down, also by a split of the network; a broken link alone
-    /// does nothing. Until then its restart policy holds.
+    /// The actor stops when its owner exits or restarts, or when the owner's node is declared down,
+    /// including during a network partition. A dropped connection alone has no effect. Until then,
+    /// the restart policy applies.
+    ///
+    /// The owner is the spawning actor, or the spawning node if the call is made outside an actor.
     #[default]
     Linked,
-    /// With nobody: until it is stopped, or its own node ends.
+    /// The actor runs until it is stopped or its own node shuts down.
     Detached,
 }
 
-/// How an actor is started on another node.
+/// Options for [`crate::Mesh::spawn_on_with`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpawnOptions {
-    /// Its name there; the factory's name and a random number unless set.
+    /// The actor's name on the target node. Defaults to the factory name plus a random suffix.
     pub name: Option<String>,
-    /// When its supervisor there starts it again.
+    /// Restart policy. Defaults to [`Restart::Permanent`].
     pub restart: Restart,
-    /// With whom it ends.
+    /// Defaults to [`Lifetime::Linked`].
     pub lifetime: Lifetime,
-    /// Longest wait for the other node.
-    pub limit: Duration,
+    /// Time allowed for the spawn, including retries. Defaults to 10 s.
+    pub timeout: Duration,
 }
 
 impl Default for SpawnOptions {
     fn default() -> Self {
-        let limit = Duration::from_secs(10);
-        Self { name: None, restart: Restart::Permanent, lifetime: Lifetime::Linked, limit }
+        let timeout = Duration::from_secs(10);
+        Self { name: None, restart: Restart::Permanent, lifetime: Lifetime::Linked, timeout }
     }
 }
 
-/// An actor on some node, in one life of that node. Cheap to clone. Dropping it stops nothing.
+/// A handle to an actor on any node, valid until that node restarts. Cheap to clone. Dropping it
+/// does not stop the actor.
 pub struct RemoteActor<A: Actor> {
     mesh: Mesh,
     name: String,
     id: InstanceId,
     client: Client<A::Request, A::Reply>,
     outbox: Arc<Outbox>,
-    _of: PhantomData<fn() -> A>,
+    _marker: PhantomData<fn() -> A>,
 }
 
 impl<A: Actor> Clone for RemoteActor<A> {
@@ -76,7 +79,7 @@ impl<A: Actor> Clone for RemoteActor<A> {
             id: self.id.clone(),
             client: self.client.clone(),
             outbox: self.outbox.clone(),
-            _of: PhantomData,
+            _marker: PhantomData,
         }
     }
 }
@@ -88,55 +91,61 @@ impl<A: Actor> std::fmt::Debug for RemoteActor<A> {
 }
 
 impl<A: Actor> RemoteActor<A> {
-    pub(crate) fn at(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: String) -> Result<Self, starling_ids::NameError> {
-        let endpoint = endpoint_of(&name)?;
+    pub(crate) fn new(mesh: &Mesh, node: &NodeId, incarnation: Incarnation, name: String) -> Result<Self, starling_ids::NameError> {
+        let endpoint = actor_endpoint(&name)?;
         let id = InstanceId { endpoint: endpoint.clone(), node: node.clone(), incarnation };
-        let client = Client::new(mesh, endpoint, Shared::new()).direct(&id);
+        let client = Client::new(mesh, endpoint, LoadBalancer::new()).direct(&id);
         let outbox = Outbox::new(id.clone(), name.clone());
-        Ok(Self { mesh: mesh.clone(), name, id, client, outbox, _of: PhantomData })
+        Ok(Self { mesh: mesh.clone(), name, id, client, outbox, _marker: PhantomData })
     }
 
-    /// Its name on its node.
+    /// Returns the actor's name, which is unique on its node.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where it runs.
+    /// Returns the node that hosts the actor.
     #[must_use]
     pub fn node(&self) -> &NodeId {
         &self.id.node
     }
 
-    /// Asks and waits for the answer, at most 30 s.
-    pub async fn ask(&self, request: &A::Request) -> Result<A::Reply, CallError> {
+    /// Sends a request and waits up to 30 s for the reply.
+    pub async fn call(&self, request: &A::Request) -> Result<A::Reply, CallError> {
         self.client.unary(request).await
     }
 
-    /// Sends a request whose answer nobody waits for. `Ok` says that it is in this handle's outbox, which is bounded:
-    /// [`TellError::Full`] says that the actor is slower than its senders. What is told through one handle and its
-    /// clones arrives in order, and at most once: what a broken link, the actor's death or its node's takes along is
-    /// lost and counted. A message that finds the actor being restarted waits for it.
-    pub fn tell(&self, request: &A::Request) -> Result<(), TellError> {
-        self.outbox.put(&self.mesh, request)
+    /// Queues a message without waiting for a reply, like OTP's `cast`.
+    ///
+    /// Messages sent through one handle and its clones arrive in order and at most once: they can
+    /// be lost if the connection, the actor or its node fails. A message that arrives during a
+    /// restart waits for the restart to finish.
+    ///
+    /// # Errors
+    /// Returns [`SendError::Full`] if the actor cannot keep up. See [`SendError`] for the other
+    /// cases.
+    pub fn send(&self, request: &A::Request) -> Result<(), SendError> {
+        self.outbox.push(&self.mesh, request)
     }
 
-    /// A client of this actor alone, to set a deadline say.
+    /// Returns a client pinned to this actor, for example to set a different deadline.
     #[must_use]
     pub fn client(&self) -> Client<A::Request, A::Reply> {
         self.client.clone()
     }
 
-    /// Follows its life, and that of its node.
+    /// Subscribes to the actor's lifecycle events, including the failure of its node.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         Monitor::new(&self.mesh, self.id.node.clone(), self.id.incarnation, self.name.clone())
     }
 
-    /// Stops it in order. False when it had been stopped before, or its node has been restarted since.
-    pub async fn stop(&self) -> Result<bool, Fault> {
-        let known = self.mesh.snapshot().node(&self.id.node).map(|view| view.record.incarnation);
-        if known.is_some_and(|current| current > self.id.incarnation) {
+    /// Stops the actor gracefully. Returns `false` if it was already stopped or its node has
+    /// restarted.
+    pub async fn stop(&self) -> Result<bool, RpcError> {
+        let known_incarnation = self.mesh.snapshot().node(&self.id.node).map(|view| view.record.incarnation);
+        if known_incarnation.is_some_and(|current| current > self.id.incarnation) {
             return Ok(false);
         }
         let reply = self.mesh.call(&self.id.node, OP_STOP, encode_reply(&self.name)?, Duration::from_secs(20)).await?;

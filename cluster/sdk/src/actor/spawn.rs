@@ -1,14 +1,11 @@
-//! Actors of programs on this node: started by name, here or by another node through a registered factory.
-//!
-//! Called through [`Mesh`] and by the control operations `program/spawn` and `program/stop`. Bounds: [`ACTORS_MAX`]
-//! actors, [`ASKERS_MAX`] requests of other nodes at one of them.
+//! Spawns SDK actors on this node and handles remote spawn and stop requests.
 
 use super::protocol::OP_SPAWN;
 use super::protocol::OP_STOP;
-use super::protocol::ACTORS_MAX;
+use super::protocol::MAX_ACTORS;
 use super::protocol::SpawnError;
 use super::protocol::SpawnRequest;
-use super::protocol::endpoint_of;
+use super::protocol::actor_endpoint;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -20,49 +17,48 @@ use tokio::sync::watch;
 
 use crate::actor::local::Actor;
 use crate::actor::local::ActorHandle;
-use crate::actor::local::Begin;
-use crate::actor::local::Host;
+use crate::actor::local::HostArgs;
+use crate::actor::local::ActorHost;
 use crate::actor::local::Mailbox;
-use crate::actor::local::Make;
+use crate::actor::local::ActorConstructor;
 use crate::codec::decode_request;
 use crate::codec::encode_reply;
-use crate::server::admission::Gate;
+use crate::server::admission::ConcurrencyLimiter;
 use crate::server::handlers;
-use crate::server::handlers::Asked;
-use crate::server::handlers::Run;
+use crate::server::handlers::AdmittedRequest;
+use crate::server::handlers::HandlerFn;
 use crate::actor::monitor;
-use super::lifecycle::Life;
+use super::lifecycle::ActorStatus;
 use super::lifecycle::StopReason;
 use crate::actor::owner::Owner;
-use crate::actor::registry::Entry;
-use crate::actor::registry::Programs;
+use crate::actor::registry::ActorEntry;
+use crate::actor::registry::SdkRegistry;
 use crate::actor::outbox;
 use super::owner_watch::watch_owners;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::mesh::WeakMesh;
 use starling_cluster::supervision::Restart;
-use starling_cluster::supervision::SuperviseError;
+use starling_cluster::supervision::SupervisorError;
 use starling_cluster::supervision::child;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use crate::server::drain::DrainState;
 
-/// Requests of other nodes that one actor is asked at a time; they wait in its mailbox.
-const ASKERS_MAX: usize = 1_024;
+/// Concurrency limit of an actor's endpoint.
+const MAX_REQUESTS_PER_ACTOR: usize = 1_024;
 
 
 
-/// Serves what other nodes ask for. Idempotent.
+/// Registers the spawn, stop and monitor handlers. Idempotent.
 pub(crate) fn install(mesh: &Mesh) {
     let weak = mesh.downgrade();
-    mesh.serve_op(OP_SPAWN, Arc::new(move |from, body| answer_spawn(weak.clone(), from, body).boxed()));
+    mesh.serve_op(OP_SPAWN, Arc::new(move |from, body| handle_spawn(weak.clone(), from, body).boxed()));
     let weak = mesh.downgrade();
-    mesh.serve_op(OP_STOP, Arc::new(move |_from, body| answer_stop(weak.clone(), body).boxed()));
+    mesh.serve_op(OP_STOP, Arc::new(move |_from, body| handle_stop(weak.clone(), body).boxed()));
     monitor::serve(mesh);
 }
 
-/// How an actor comes into the world.
-pub(crate) struct Birth {
+pub(crate) struct SpawnParams {
     pub(crate) restart: Restart,
     pub(crate) id: u64,
     pub(crate) owner: Option<Owner>,
@@ -71,48 +67,48 @@ pub(crate) struct Birth {
 pub(crate) async fn spawn_named<A: Actor>(
     mesh: &Mesh,
     name: &str,
-    birth: Birth,
-    make: Make<A>,
+    params: SpawnParams,
+    constructor: ActorConstructor<A>,
 ) -> Result<ActorHandle<A>, SpawnError> {
-    let (programs, endpoint) = (Programs::of(mesh), endpoint_of(name)?);
-    let drain = DrainState::of(mesh);
-    drain.check_staying()?;
-    let supervisor = programs.supervisor(mesh).await?;
-    let Birth { restart, id, owner } = birth;
-    let (linked, life) = (owner.is_some(), Arc::new(watch::Sender::new(Life::default())));
+    let (registry, endpoint) = (SdkRegistry::from_mesh(mesh), actor_endpoint(name)?);
+    let drain = DrainState::from_mesh(mesh);
+    drain.ensure_not_draining()?;
+    let supervisor = registry.supervisor(mesh).await?;
+    let SpawnParams { restart, id: spawn_id, owner } = params;
+    let (linked, status) = (owner.is_some(), Arc::new(watch::Sender::new(ActorStatus::default())));
     let mailbox = Mailbox::<A>::new();
     if let Some(owner) = &owner {
         mailbox.handle().stats().set_owner(&owner.to_string());
     }
-    enter(&programs, name, Entry { id, life: life.clone(), owner })?;
-    let gone = programs.gone(mesh, name, &endpoint, life.clone());
-    let door = drain.door(mesh, Gate::new(ASKERS_MAX), run(&mailbox, &life));
-    mesh.endpoints().serve(endpoint, Arc::new(door));
-    // The supervisor tells a failed start in words; the fault itself is kept for whoever asked.
-    let refused = Arc::new(Mutex::new(None::<Fault>));
-    let noted = refused.clone();
-    let make: Make<A> = Arc::new(move || {
-        make().inspect_err(|fault| *noted.lock().unwrap_or_else(PoisonError::into_inner) = Some(fault.clone()))
+    register_actor(&registry, name, ActorEntry { spawn_id, status: status.clone(), owner })?;
+    let registration = registry.registration_guard(mesh, name, &endpoint, status.clone());
+    let handler = drain.endpoint_handler(mesh, ConcurrencyLimiter::new(MAX_REQUESTS_PER_ACTOR), actor_handler(&mailbox, &status));
+    mesh.endpoints().serve(endpoint, Arc::new(handler));
+    // The supervisor reports start failures as text, so keep the typed error for the caller.
+    let constructor_error = Arc::new(Mutex::new(None::<RpcError>));
+    let error_slot = constructor_error.clone();
+    let constructor: ActorConstructor<A> = Arc::new(move || {
+        constructor().inspect_err(|error| *error_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.clone()))
     });
-    let (node, actor): (NodeId, Arc<str>) = (mesh.node().clone(), name.into());
-    // Told when it can be asked: whoever hears of a new life and asks it at once is answered.
-    let lives = life.clone();
-    let reachable = move || {
-        lives.send_modify(|life| {
-            life.starts += 1;
-            // It may have failed at its first request already.
-            life.running = life.over < life.begun;
+    let (node, actor_name): (NodeId, Arc<str>) = (mesh.node().clone(), name.into());
+    // Publish the start only once the mailbox is open, so that a monitor can call immediately.
+    let status_tx = status.clone();
+    let on_ready = move || {
+        status_tx.send_modify(|status| {
+            status.starts += 1;
+            // The actor may already have crashed on its first request.
+            status.running = status.last_exited_epoch < status.epoch;
         });
     };
-    let begin = move || {
-        let _kept_with_the_specification = &gone;
-        let begin = Begin { make: make.clone(), life: life.clone(), node: node.clone(), name: actor.clone() };
-        (Host::<A>::new(), begin)
+    let make_host = move || {
+        let _owned_by_child_spec = &registration;
+        let args = HostArgs { constructor: constructor.clone(), status: status.clone(), node: node.clone(), name: actor_name.clone() };
+        (ActorHost::<A>::new(), args)
     };
-    let spec = child(name, "program", restart, mailbox.handle(), begin).then(reachable);
+    let spec = child(name, "program", restart, mailbox.handle(), make_host).on_started(on_ready);
     if let Err(error) = supervisor.add(spec).await {
-        let refused = refused.lock().unwrap_or_else(PoisonError::into_inner).take();
-        return Err(refused.map_or_else(|| error.into(), SpawnError::Refused));
+        let constructor_error = constructor_error.lock().unwrap_or_else(PoisonError::into_inner).take();
+        return Err(constructor_error.map_or_else(|| error.into(), SpawnError::Rejected));
     }
     if linked {
         watch_owners(mesh).await?;
@@ -120,50 +116,50 @@ pub(crate) async fn spawn_named<A: Actor>(
     Ok(ActorHandle::new(mesh, name.to_owned(), mailbox))
 }
 
-/// Writes an actor into the book, under a name that is free.
-fn enter(programs: &Programs, name: &str, entry: Entry) -> Result<(), SpawnError> {
-    let mut actors = programs.actors();
+/// Adds an actor to the registry, unless the name is in use or the node is at its limit.
+fn register_actor(registry: &SdkRegistry, name: &str, entry: ActorEntry) -> Result<(), SpawnError> {
+    let mut actors = registry.actors();
     if actors.contains_key(name) {
-        return Err(SuperviseError::Duplicate(format!("programs/{name}")).into());
+        return Err(SupervisorError::Duplicate(format!("programs/{name}")).into());
     }
-    if actors.len() >= ACTORS_MAX {
+    if actors.len() >= MAX_ACTORS {
         return Err(SpawnError::Full);
     }
     actors.insert(name.to_owned(), entry);
     Ok(())
 }
 
-/// What an actor's endpoint does: one question with a body, or a stream of messages without.
-fn run<A: Actor>(mailbox: &Mailbox<A>, life: &Arc<watch::Sender<Life>>) -> Arc<Run> {
-    let asked = mailbox.clone();
-    let ask = handlers::unary(move |request| {
-        let asked = asked.clone();
-        async move { asked.ask(request).await }
+/// Dispatches on the opening frame: a body is a call, and no body is a stream of one-way messages.
+fn actor_handler<A: Actor>(mailbox: &Mailbox<A>, status: &Arc<watch::Sender<ActorStatus>>) -> Arc<HandlerFn> {
+    let call_mailbox = mailbox.clone();
+    let call_handler = handlers::unary(move |request| {
+        let mailbox = call_mailbox.clone();
+        async move { mailbox.call(request).await }
     });
-    let told = outbox::listen(mailbox.clone(), life.clone());
-    Arc::new(move |asked: Asked| if asked.body.is_empty() { told(asked) } else { ask(asked) })
+    let send_handler = outbox::receive_handler(mailbox.clone(), status.clone());
+    Arc::new(move |request: AdmittedRequest| if request.body.is_empty() { send_handler(request) } else { call_handler(request) })
 }
 
-fn no_node() -> Fault {
-    Fault::new(FaultKind::Unavailable, "the node has ended")
+fn shutdown_error() -> RpcError {
+    RpcError::new(RpcErrorKind::Unavailable, "node has shut down")
 }
 
-async fn answer_spawn(mesh: WeakMesh, from: NodeId, body: Bytes) -> Result<Bytes, Fault> {
+async fn handle_spawn(mesh: WeakMesh, from: NodeId, body: Bytes) -> Result<Bytes, RpcError> {
     let request: SpawnRequest = decode_request(&body)?;
-    let mesh = mesh.upgrade().ok_or_else(no_node)?;
-    let programs = Programs::of(&mesh);
-    let known = programs.actors().get(&request.name).map(|entry| entry.id);
-    if known != Some(request.id) {
+    let mesh = mesh.upgrade().ok_or_else(shutdown_error)?;
+    let registry = SdkRegistry::from_mesh(&mesh);
+    let existing_id = registry.actors().get(&request.name).map(|entry| entry.spawn_id);
+    if existing_id != Some(request.id) {
         if let Some(owner) = &request.owner {
-            owner.check(&mesh, &from)?;
+            owner.validate(&mesh, &from)?;
         }
-        programs.factory(&request.factory)?(mesh.clone(), request).await?;
+        registry.factory(&request.factory)?(mesh.clone(), request).await?;
     }
     encode_reply(&mesh.incarnation())
 }
 
-async fn answer_stop(mesh: WeakMesh, body: Bytes) -> Result<Bytes, Fault> {
+async fn handle_stop(mesh: WeakMesh, body: Bytes) -> Result<Bytes, RpcError> {
     let name: String = decode_request(&body)?;
-    let mesh = mesh.upgrade().ok_or_else(no_node)?;
-    encode_reply(&Programs::of(&mesh).stop(&mesh, &name, StopReason::Asked).await?)
+    let mesh = mesh.upgrade().ok_or_else(shutdown_error)?;
+    encode_reply(&SdkRegistry::from_mesh(&mesh).stop(&mesh, &name, StopReason::Requested).await?)
 }

@@ -1,7 +1,4 @@
-//! What the clients of one endpoint share: turns, open requests, the retry budget; and the choice of an instance.
-//!
-//! Called by [`crate::Client`] for each try. Bounds: one count an instance with open requests; the instances of one
-//! snapshot, kept so that they are not put together for each call.
+//! Load-balancing state and retry budget shared by the clients of an endpoint.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -11,14 +8,14 @@ use std::sync::atomic::Ordering;
 
 use starling_ids::EndpointName;
 
-use crate::discovery::instances::RESERVED;
-use crate::error::DirectoryFault;
+use crate::discovery::instances::RESERVED_NAMESPACE;
+use crate::error::DirectoryError;
 use crate::discovery::instances;
 use crate::discovery::instances::InstanceId;
 use crate::discovery::instances::InstanceView;
 use crate::client::picker::Candidate;
 use crate::client::picker::Picker;
-use crate::client::picker::callable;
+use crate::client::picker::filter_callable;
 use starling_cluster::discovery::Snapshot;
 use starling_ids::suggest;
 use starling_balance::RetryBudget;
@@ -27,35 +24,36 @@ use std::time::Duration;
 use starling_balance::InFlightCounts;
 use starling_balance::InFlightGuard;
 
-/// One open request; counted until it is dropped.
 pub(crate) type InFlight = InFlightGuard<InstanceId>;
 
 /// Shared by an endpoint, its clones and their clients.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct LoadBalancer {
     counts: InFlightCounts<InstanceId>,
     /// Has no time-based refill, so it needs no clock.
     budget: Mutex<RetryBudget>,
-    turn: AtomicUsize,
-    known: Mutex<Option<Known>>,
+    counter: AtomicUsize,
+    cache: Mutex<Option<InstanceCache>>,
 }
 
+/// The endpoint's instances, cached per directory snapshot.
 #[derive(Debug, Clone)]
-struct Known {
+struct InstanceCache {
     snapshot: Arc<Snapshot>,
     instances: Arc<[Arc<InstanceView>]>,
 }
 
-impl Shared {
-    /// Begins with some turn, so that programs that start together do not all ask the first instance.
+impl LoadBalancer {
+    /// Starts the round-robin counter at random, so that clients that start together spread their
+    /// load.
     pub(crate) fn new() -> Arc<Self> {
-        let turn = AtomicUsize::new(usize::from(rand::random::<u16>()));
+        let counter = AtomicUsize::new(usize::from(rand::random::<u16>()));
         let budget = Mutex::new(RetryBudget::new(RetryBudgetConfig::RPC));
-        Arc::new(Self { counts: InFlightCounts::default(), budget, turn, known: Mutex::default() })
+        Arc::new(Self { counts: InFlightCounts::default(), budget, counter, cache: Mutex::default() })
     }
 
-    /// Counts a request as open there.
-    pub(crate) fn in_flight(&self, instance: &InstanceId) -> InFlight {
+    /// Counts a request as in flight until the guard is dropped.
+    pub(crate) fn track_request(&self, instance: &InstanceId) -> InFlight {
         self.counts.track(instance.clone())
     }
 
@@ -69,52 +67,52 @@ impl Shared {
         self.budget.lock().unwrap_or_else(PoisonError::into_inner).try_withdraw(Duration::ZERO)
     }
 
-    fn known(&self, snapshot: Arc<Snapshot>, endpoint: &EndpointName) -> Arc<[Arc<InstanceView>]> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        match known.as_ref() {
-            Some(known) if Arc::ptr_eq(&known.snapshot, &snapshot) => known.instances.clone(),
+    fn cached_instances(&self, snapshot: Arc<Snapshot>, endpoint: &EndpointName) -> Arc<[Arc<InstanceView>]> {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        match cache.as_ref() {
+            Some(cache) if Arc::ptr_eq(&cache.snapshot, &snapshot) => cache.instances.clone(),
             _ => {
-                let instances: Arc<[_]> = instances::of(&snapshot, endpoint).into_iter().map(Arc::new).collect();
-                *known = Some(Known { snapshot, instances: instances.clone() });
+                let instances: Arc<[_]> = instances::for_endpoint(&snapshot, endpoint).into_iter().map(Arc::new).collect();
+                *cache = Some(InstanceCache { snapshot, instances: instances.clone() });
                 instances
             }
         }
     }
 
-    /// One of the instances that were not tried yet.
-    pub(crate) fn choose(
+    /// Picks a callable instance that is not in `tried`.
+    pub(crate) fn select_instance(
         &self,
         snapshot: &Arc<Snapshot>,
         endpoint: &EndpointName,
         picker: &Picker,
         tried: &[InstanceId],
-    ) -> Result<InstanceId, DirectoryFault> {
-        let known = self.known(snapshot.clone(), endpoint);
-        if known.is_empty() {
-            return Err(unknown(snapshot, endpoint));
+    ) -> Result<InstanceId, DirectoryError> {
+        let instances = self.cached_instances(snapshot.clone(), endpoint);
+        if instances.is_empty() {
+            return Err(unknown_endpoint_error(snapshot, endpoint));
         }
-        let untried = known.iter().filter(|view| !tried.contains(&view.id)).cloned();
+        let untried = instances.iter().filter(|view| !tried.contains(&view.id)).cloned();
         let candidate = |instance: Arc<InstanceView>| Candidate { in_flight: self.counts.get(&instance.id) as usize, instance };
-        let candidates: Vec<Candidate> = callable(untried).into_iter().map(candidate).collect();
-        // A retry takes nobody's turn: else one that refuses would be the first of every call.
-        let turn = self.turn.fetch_add(usize::from(tried.is_empty()), Ordering::Relaxed);
-        match picker.pick(&candidates, turn, rand::random()) {
-            Some(at) => Ok(candidates[at].instance.id.clone()),
-            None => Err(DirectoryFault::NoneServing { endpoint: endpoint.clone(), listed: known.len() }),
+        let candidates: Vec<Candidate> = filter_callable(untried).into_iter().map(candidate).collect();
+        // Retries do not advance the counter, or a failing instance could get every first attempt.
+        let counter = self.counter.fetch_add(usize::from(tried.is_empty()), Ordering::Relaxed);
+        match picker.pick(&candidates, counter, rand::random()) {
+            Some(index) => Ok(candidates[index].instance.id.clone()),
+            None => Err(DirectoryError::NoneServing { endpoint: endpoint.clone(), listed: instances.len() }),
         }
     }
 }
 
-/// No instance is known: says what is.
-fn unknown(snapshot: &Snapshot, endpoint: &EndpointName) -> DirectoryFault {
-    let own = |name: &str| name.split('/').next() == Some(RESERVED);
-    let all = snapshot.nodes.iter().flat_map(|view| &view.record.instances).map(|instance| instance.endpoint.as_str());
-    // The product's own endpoints are no help to a program, unless it asked for one of them.
-    let names = all.filter(|name| own(endpoint.as_str()) || !own(name));
-    let none = if snapshot.nodes.len() <= 1 {
-        "; this node knows no other member yet (`Client::wait_for` waits for an instance)"
+/// Builds the error for an endpoint without instances, suggesting similar names.
+fn unknown_endpoint_error(snapshot: &Snapshot, endpoint: &EndpointName) -> DirectoryError {
+    let is_internal = |name: &str| name.split('/').next() == Some(RESERVED_NAMESPACE);
+    let endpoints = snapshot.nodes.iter().flat_map(|view| &view.record.instances).map(|instance| instance.endpoint.as_str());
+    // Suggest internal endpoints only if the caller named one.
+    let names = endpoints.filter(|name| is_internal(endpoint.as_str()) || !is_internal(name));
+    let fallback_hint = if snapshot.nodes.len() <= 1 {
+        "; no other node has been discovered yet (use `Client::wait_for` to wait for an instance)"
     } else {
-        "; no program of this cluster serves anything yet (`Client::wait_for` waits for an instance)"
+        "; the cluster has no application endpoints yet (use `Client::wait_for` to wait for an instance)"
     };
-    DirectoryFault::Unknown { endpoint: endpoint.clone(), hint: suggest::hint(endpoint.as_str(), names, none) }
+    DirectoryError::Unknown { endpoint: endpoint.clone(), hint: suggest::hint(endpoint.as_str(), names, fallback_hint) }
 }

@@ -1,8 +1,8 @@
-//! Calls an endpoint: chooses an instance, sends, retries what was surely not begun.
+//! Typed endpoint client with load balancing and retries.
 //!
-//! Called by programs through [`crate::Endpoint::client`]. A retry goes to another instance, within the call's
-//! deadline, the number of tries and the endpoint's [`starling_balance::RetryBudget`]. Never: retries after the first
-//! answer, or a request that was wrong.
+//! Each retry goes to a different instance and is limited by the deadline, the attempt count and
+//! the endpoint's [`starling_balance::RetryBudget`]. Invalid requests and accepted streams are
+//! never retried. Requests that may have executed are retried only if marked idempotent.
 
 pub(crate) mod balancer;
 pub(crate) mod picker;
@@ -20,15 +20,15 @@ use starling_ids::EndpointName;
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use crate::client::response_stream::Answers;
+use crate::client::response_stream::ResponseStream;
 use crate::client::response_stream::Duplex;
 use crate::client::response_stream::from_receiver;
-use crate::context::outgoing;
+use crate::context::outgoing_context;
 use crate::codec::decode;
 use crate::codec::encode;
 use crate::error::CallError;
-use crate::error::DirectoryFault;
-use crate::error::RequestFault;
+use crate::error::DirectoryError;
+use crate::error::RequestError;
 use crate::typed_stream::Receiver;
 use crate::typed_stream::Sender;
 use crate::discovery::instances;
@@ -36,22 +36,20 @@ use crate::discovery::instances::InstanceId;
 use crate::discovery::instances::InstanceView;
 use crate::client::picker::Candidate;
 use crate::client::picker::Picker;
-use crate::client::picker::callable;
+use crate::client::picker::filter_callable;
 use crate::client::balancer::InFlight;
-use crate::client::balancer::Shared;
+use crate::client::balancer::LoadBalancer;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Advice;
+use starling_cluster::transport::stream::RetryAdvice;
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::OpenedStream;
 use starling_ids::NodeId;
 
-/// Time allowed for a call, unless set otherwise.
-const DEADLINE: Duration = Duration::from_secs(30);
-/// Tries of one call, unless set otherwise.
-const TRIES: u32 = 3;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_MAX_ATTEMPTS: u32 = 3;
 
-type Adjust = dyn Fn(&mut Context) + Send + Sync;
+type ContextHook = dyn Fn(&mut Context) + Send + Sync;
 
 /// Where a client sends its calls.
 #[derive(Clone)]
@@ -61,20 +59,22 @@ enum Target {
     Node(NodeId),
 }
 
-/// Calls the instances of one endpoint. Cheap to clone. All clients of one [`crate::Endpoint`] value and its clones share
-/// turns, counts and the retry budget.
+/// A client for one endpoint. Cheap to clone.
+///
+/// All clients created from one [`crate::Endpoint`] or its clones share load-balancing state and a
+/// retry budget.
 pub struct Client<Req, Resp> {
     mesh: Mesh,
     endpoint: EndpointName,
     target: Target,
     picker: Picker,
-    deadline: Duration,
-    inactivity: Option<Duration>,
-    tries: u32,
+    timeout: Duration,
+    idle_timeout: Option<Duration>,
+    max_attempts: u32,
     idempotent: bool,
-    adjust: Option<Arc<Adjust>>,
-    shared: Arc<Shared>,
-    _of: PhantomData<fn(Req) -> Resp>,
+    context_hook: Option<Arc<ContextHook>>,
+    balancer: Arc<LoadBalancer>,
+    _marker: PhantomData<fn(Req) -> Resp>,
 }
 
 impl<Req, Resp> Clone for Client<Req, Resp> {
@@ -84,13 +84,13 @@ impl<Req, Resp> Clone for Client<Req, Resp> {
             endpoint: self.endpoint.clone(),
             target: self.target.clone(),
             picker: self.picker.clone(),
-            deadline: self.deadline,
-            inactivity: self.inactivity,
-            tries: self.tries,
+            timeout: self.timeout,
+            idle_timeout: self.idle_timeout,
+            max_attempts: self.max_attempts,
             idempotent: self.idempotent,
-            adjust: self.adjust.clone(),
-            shared: self.shared.clone(),
-            _of: PhantomData,
+            context_hook: self.context_hook.clone(),
+            balancer: self.balancer.clone(),
+            _marker: PhantomData,
         }
     }
 }
@@ -101,158 +101,160 @@ impl<Req, Resp> std::fmt::Debug for Client<Req, Resp> {
     }
 }
 
-/// How calls are made.
+/// Configuration and discovery.
 impl<Req, Resp> Client<Req, Resp> {
-    pub(crate) fn new(mesh: &Mesh, endpoint: EndpointName, shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(mesh: &Mesh, endpoint: EndpointName, balancer: Arc<LoadBalancer>) -> Self {
         Self {
             mesh: mesh.clone(),
             endpoint,
             target: Target::Any,
             picker: Picker::default(),
-            deadline: DEADLINE,
-            inactivity: None,
-            tries: TRIES,
+            timeout: DEFAULT_TIMEOUT,
+            idle_timeout: None,
+            max_attempts: DEFAULT_MAX_ATTEMPTS,
             idempotent: false,
-            adjust: None,
-            shared,
-            _of: PhantomData,
+            context_hook: None,
+            balancer,
+            _marker: PhantomData,
         }
     }
 
-    /// This instance and no other. Never retried elsewhere.
+    /// Sends every call to `instance`. Calls are not retried.
     #[must_use]
     pub fn direct(mut self, instance: &InstanceId) -> Self {
         self.target = Target::Instance(instance.clone());
         self
     }
 
-    /// Sends every call to the current incarnation of `node`, whether or not the directory lists the endpoint there.
-    /// Calls are not retried.
+    /// Sends every call to the current incarnation of `node`, whether or not the directory lists
+    /// the endpoint there. Calls are not retried.
     #[must_use]
     pub fn on_node(mut self, node: &NodeId) -> Self {
         self.target = Target::Node(node.clone());
         self
     }
 
-    /// How an instance is chosen; round-robin unless set.
+    /// Sets the load-balancing policy. Defaults to round robin.
     #[must_use]
     pub fn pick(mut self, picker: Picker) -> Self {
         self.picker = picker;
         self
     }
 
-    /// Chooses with a function of the candidates, sorted by node: an index, or `None` to refuse them all.
+    /// Sets a custom policy. `choose` receives the candidates sorted by node and returns an index,
+    /// or `None` to fail the call.
     #[must_use]
     pub fn pick_with(self, choose: impl Fn(&[Candidate]) -> Option<usize> + Send + Sync + 'static) -> Self {
         self.pick(Picker::Custom(Arc::new(choose)))
     }
 
-    /// Time allowed for a whole call, its answers included; 30 s unless set. Inside a handler never more than what the
-    /// handler's own asker allows.
+    /// Sets the time allowed for a whole call, including retries and streamed responses. Defaults
+    /// to 30 s. Inside a handler, the inherited deadline also applies.
     #[must_use]
-    pub fn deadline(mut self, limit: Duration) -> Self {
-        self.deadline = limit;
+    pub fn deadline(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    /// Longest silence between two answers of a stream; 30 s unless set.
+    /// Sets the maximum gap between two responses of a stream. Defaults to 30 s.
     #[must_use]
-    pub fn inactivity(mut self, limit: Duration) -> Self {
-        self.inactivity = Some(limit);
+    pub fn idle_timeout(mut self, timeout: Duration) -> Self {
+        self.idle_timeout = Some(timeout);
         self
     }
 
-    /// Tries of one call, the first included; 3 unless set.
+    /// Sets the maximum number of attempts per call, including the first. Defaults to 3.
     #[must_use]
-    pub fn tries(mut self, tries: u32) -> Self {
-        self.tries = tries.max(1);
+    pub fn max_attempts(mut self, max_attempts: u32) -> Self {
+        self.max_attempts = max_attempts.max(1);
         self
     }
 
-    /// Requests may be done twice: those that an instance may have acted on are tried again too.
+    /// Allows retrying requests that may already have executed.
     #[must_use]
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self
     }
 
-    /// Changes the context of each call before it is sent: baggage, tenant, priority, trace. The time left can only be
-    /// made shorter. Inside a handler the context is the one that the handler's call brought.
+    /// Sets a hook that edits each call's context (baggage, tenant, priority, trace) before
+    /// sending. Inside a handler, the hook receives the inherited context. It cannot extend the
+    /// deadline.
     #[must_use]
-    pub fn context(mut self, adjust: impl Fn(&mut Context) + Send + Sync + 'static) -> Self {
-        self.adjust = Some(Arc::new(adjust));
+    pub fn context(mut self, context_hook: impl Fn(&mut Context) + Send + Sync + 'static) -> Self {
+        self.context_hook = Some(Arc::new(context_hook));
         self
     }
 
-    /// Its instances as this node knows them, sorted by node.
+    /// Returns the endpoint's instances in the local directory, sorted by node.
     #[must_use]
     pub fn instances(&self) -> Vec<InstanceView> {
-        instances::of(&self.mesh.current(), &self.endpoint)
+        instances::for_endpoint(&self.mesh.current_snapshot(), &self.endpoint)
     }
 
-    /// Waits until at least `count` instances can be called; false when that is not so within `limit`.
-    #[must_use = "it says whether the instances are there"]
-    pub async fn wait_for(&self, count: usize, limit: Duration) -> bool {
+    /// Waits until at least `count` instances are callable. Returns `false` on timeout.
+    #[must_use = "returns false on timeout"]
+    pub async fn wait_for(&self, count: usize, timeout: Duration) -> bool {
         let mut snapshots = self.mesh.watch();
-        let enough = |snapshot: &Arc<Snapshot>| callable(instances::of(snapshot, &self.endpoint).iter()).len() >= count;
-        matches!(tokio::time::timeout(limit, snapshots.wait_for(enough)).await, Ok(Ok(_)))
+        let enough = |snapshot: &Arc<Snapshot>| filter_callable(instances::for_endpoint(snapshot, &self.endpoint).iter()).len() >= count;
+        matches!(tokio::time::timeout(timeout, snapshots.wait_for(enough)).await, Ok(Ok(_)))
     }
 
-    fn outgoing(&self) -> Context {
-        let mut context = outgoing(self.deadline);
-        if let Some(adjust) = &self.adjust {
-            let most = context.time_left;
-            adjust(&mut context);
-            context.time_left = context.time_left.min(most);
+    fn build_context(&self) -> Context {
+        let mut context = outgoing_context(self.timeout);
+        if let Some(context_hook) = &self.context_hook {
+            let max_time_left = context.time_left;
+            context_hook(&mut context);
+            context.time_left = context.time_left.min(max_time_left);
             context.subscription = false;
         }
         context
     }
 }
 
-/// The calls.
+/// Calls.
 impl<Req, Resp> Client<Req, Resp>
 where
     Req: Serialize,
     Resp: DeserializeOwned + Send + 'static,
 {
-    /// One request, one answer.
+    /// Sends a request and waits for a single response.
     pub async fn unary(&self, request: &Req) -> Result<Resp, CallError> {
         let body = encode(request)?;
-        self.with_tries(body, |opened, in_flight| async move {
-            let answer = only_answer(opened).await;
+        self.call_with_retries(body, |opened, in_flight| async move {
+            let response = read_unary_response(opened).await;
             drop(in_flight);
-            answer
+            response
         })
         .await
     }
 
-    /// One request, answers as they come. Resolves when an instance has taken the request.
-    pub async fn stream(&self, request: &Req) -> Result<Answers<Resp>, CallError> {
+    /// Starts a server-streaming call. Resolves once an instance accepts the request.
+    pub async fn stream(&self, request: &Req) -> Result<ResponseStream<Resp>, CallError> {
         let body = encode(request)?;
-        let inactivity = self.inactivity;
-        self.with_tries(body, |opened: Opened, in_flight| async move {
-            let Opened { reply, tx, mut rx } = opened;
+        let idle_timeout = self.idle_timeout;
+        self.call_with_retries(body, |opened: OpenedStream, in_flight| async move {
+            let OpenedStream { reply, tx, mut rx } = opened;
             tx.end();
             if !reply.is_empty() {
-                // A unary endpoint: a stream of one.
-                return decode(&reply).map(Answers::once).map_err(CallError::from);
+                // A unary endpoint replied in the accept frame.
+                return decode(&reply).map(ResponseStream::once).map_err(CallError::from);
             }
-            if inactivity.is_some() {
-                rx.set_inactivity(inactivity);
+            if idle_timeout.is_some() {
+                rx.set_inactivity_timeout(idle_timeout);
             }
             Ok(from_receiver(Receiver::new(rx), in_flight))
         })
         .await
     }
 
-    /// Both ways at once. Resolves when an instance has taken the call.
+    /// Starts a bidirectional streaming call. Resolves once an instance accepts it.
     pub async fn duplex(&self) -> Result<Duplex<Req, Resp>, CallError> {
-        let inactivity = self.inactivity;
-        self.with_tries(Bytes::new(), |opened: Opened, in_flight: InFlight| async move {
-            let Opened { tx, mut rx, .. } = opened;
-            if inactivity.is_some() {
-                rx.set_inactivity(inactivity);
+        let idle_timeout = self.idle_timeout;
+        self.call_with_retries(Bytes::new(), |opened: OpenedStream, in_flight: InFlight| async move {
+            let OpenedStream { tx, mut rx, .. } = opened;
+            if idle_timeout.is_some() {
+                rx.set_inactivity_timeout(idle_timeout);
             }
             let instance = in_flight.instance().clone();
             Ok(Duplex::new(instance, Sender::new(tx), Receiver::new(rx), in_flight))
@@ -260,87 +262,88 @@ where
         .await
     }
 
-    /// Opens at one instance after the other until `finish` has what it wants, or the advice is against it.
-    async fn with_tries<T, F, Fut>(&self, body: Bytes, finish: F) -> Result<T, CallError>
+    /// Tries instances in turn until `on_open` succeeds or no retry is allowed.
+    async fn call_with_retries<T, F, Fut>(&self, body: Bytes, on_open: F) -> Result<T, CallError>
     where
-        F: Fn(Opened, InFlight) -> Fut,
+        F: Fn(OpenedStream, InFlight) -> Fut,
         Fut: Future<Output = Result<T, CallError>>,
     {
-        let context = self.outgoing();
+        let context = self.build_context();
         let deadline = Instant::now().checked_add(context.time_left);
-        let (mut tried, mut last) = (Vec::new(), None);
-        for attempt in 0..self.tries {
-            let instance = match self.choose(&tried) {
+        let (mut tried, mut last_error) = (Vec::new(), None);
+        for attempt in 0..self.max_attempts {
+            let instance = match self.select_instance(&tried) {
                 Ok(instance) => instance,
-                Err(fault) => return Err(last.unwrap_or(fault.into())),
+                Err(error) => return Err(last_error.unwrap_or(error.into())),
             };
             if attempt > 0 {
-                if !self.shared.try_retry() {
+                if !self.balancer.try_retry() {
                     break;
                 }
-                metrics::counter!(Metric::ProgramRetries.name()).increment(1);
+                metrics::counter!(Metric::SdkRetries.name()).increment(1);
             }
-            let time_left = deadline.map_or(context.time_left, |at| at.saturating_duration_since(Instant::now()));
-            let number = AttemptId(context.attempt.0.saturating_add(attempt));
-            let context = Context { attempt: number, time_left, ..context.clone() };
-            let in_flight = self.shared.in_flight(&instance);
+            let time_left = deadline.map_or(context.time_left, |deadline| deadline.saturating_duration_since(Instant::now()));
+            let attempt_id = AttemptId(context.attempt.0.saturating_add(attempt));
+            let context = Context { attempt: attempt_id, time_left, ..context.clone() };
+            let in_flight = self.balancer.track_request(&instance);
             let InstanceId { node, incarnation, endpoint } = &instance;
-            // `open` applies the timeout to connecting and to the request separately; bound their sum.
+            // `open` applies the timeout to connecting and to the request separately; bound their
+            // sum.
             let open = self.mesh.open(node, *incarnation, endpoint, context, body.clone());
             let outcome = match tokio::time::timeout(time_left, open).await {
-                Ok(Ok(opened)) => finish(opened, in_flight).await,
+                Ok(Ok(opened)) => on_open(opened, in_flight).await,
                 Ok(Err(error)) => Err(error.into()),
-                Err(_) => Err(RequestFault::Deadline.into()),
+                Err(_) => Err(RequestError::Deadline.into()),
             };
             match outcome {
-                Ok(answer) => {
-                    self.shared.record_success();
-                    return Ok(answer);
+                Ok(response) => {
+                    self.balancer.record_success();
+                    return Ok(response);
                 }
-                Err(error) if self.worth_another_try(&error) => last = Some(error),
+                Err(error) if self.should_retry(&error) => last_error = Some(error),
                 Err(error) => return Err(error),
             }
             tried.push(instance);
         }
-        Err(last.unwrap_or(RequestFault::Cancelled.into()))
+        Err(last_error.unwrap_or(RequestError::Cancelled.into()))
     }
 
-    fn worth_another_try(&self, error: &CallError) -> bool {
-        let now = matches!(error.advice(), Advice::RetryElsewhere | Advice::RetrySame);
-        now && (self.idempotent || !error.may_have_acted())
+    fn should_retry(&self, error: &CallError) -> bool {
+        let retryable = matches!(error.advice(), RetryAdvice::RetryElsewhere | RetryAdvice::RetrySame);
+        retryable && (self.idempotent || !error.may_have_executed())
     }
 
-    fn choose(&self, tried: &[InstanceId]) -> Result<InstanceId, DirectoryFault> {
+    fn select_instance(&self, tried: &[InstanceId]) -> Result<InstanceId, DirectoryError> {
         let direct = match &self.target {
-            Target::Any => return self.shared.choose(&self.mesh.current(), &self.endpoint, &self.picker, tried),
+            Target::Any => return self.balancer.select_instance(&self.mesh.current_snapshot(), &self.endpoint, &self.picker, tried),
             Target::Instance(instance) => instance.clone(),
             Target::Node(node) => {
                 let snapshot = self.mesh.snapshot();
-                let view = snapshot.node(node).ok_or_else(|| DirectoryFault::Down(node.clone()))?;
+                let view = snapshot.node(node).ok_or_else(|| DirectoryError::Down(node.clone()))?;
                 InstanceId { endpoint: self.endpoint.clone(), node: node.clone(), incarnation: view.record.incarnation }
             }
         };
-        let again = DirectoryFault::NoneServing { endpoint: direct.endpoint.clone(), listed: 1 };
-        if tried.is_empty() { Ok(direct) } else { Err(again) }
+        let exhausted = DirectoryError::NoneServing { endpoint: direct.endpoint.clone(), listed: 1 };
+        if tried.is_empty() { Ok(direct) } else { Err(exhausted) }
     }
 }
 
-/// The one answer: in the accept, or as the one frame of the stream.
-async fn only_answer<Resp: DeserializeOwned>(opened: Opened) -> Result<Resp, CallError> {
-    let Opened { reply, tx, mut rx } = opened;
+/// Reads the response from the accept frame, or else from the stream's only data frame.
+async fn read_unary_response<Resp: DeserializeOwned>(opened: OpenedStream) -> Result<Resp, CallError> {
+    let OpenedStream { reply, tx, mut rx } = opened;
     tx.end();
     if !reply.is_empty() {
         return Ok(decode(&reply)?);
     }
-    // A slow answer is not a silent stream: the deadline and the link's own pings bound the wait.
-    rx.set_inactivity(None);
+    // A slow unary handler is not an idle stream. The deadline and link keepalives bound the wait.
+    rx.set_inactivity_timeout(None);
     let frame = match rx.recv().await {
         Some(frame) => frame?,
-        None => return Err(RequestFault::Decode("the answer has no value".to_owned()).into()),
+        None => return Err(RequestError::Decode("response stream is empty".to_owned()).into()),
     };
     match rx.recv().await {
         None => Ok(decode(&frame)?),
-        Some(Ok(_)) => Err(RequestFault::Decode("the answer has more than one value; use `stream`".to_owned()).into()),
+        Some(Ok(_)) => Err(RequestError::Decode("response has more than one value; use `stream`".to_owned()).into()),
         Some(Err(error)) => Err(error.into()),
     }
 }

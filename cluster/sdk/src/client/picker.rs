@@ -1,38 +1,36 @@
-//! Which of several instances takes the next request. Pure: counts, a turn and a random number come in.
-//!
-//! Called by clients with candidates sorted by node. Never: looks at the directory or a clock.
+//! Load-balancing policies for endpoint clients.
 
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::discovery::instances::InstanceView;
-use starling_cluster::discovery::Routable;
+use starling_cluster::discovery::Routability;
 use starling_balance::PickStrategy;
 
-/// An instance that may be chosen.
+/// An instance that is eligible for a request.
 #[derive(Debug, Clone)]
 pub struct Candidate {
-    /// Who it is, with its labels.
+    /// The instance's ID, state and labels.
     pub instance: Arc<InstanceView>,
-    /// Requests that this client (and its clones) has open there.
+    /// Requests in flight to the instance from clients that share this [`crate::Endpoint`].
     pub in_flight: usize,
 }
 
-type Custom = dyn Fn(&[Candidate]) -> Option<usize> + Send + Sync;
+type PickFn = dyn Fn(&[Candidate]) -> Option<usize> + Send + Sync;
 
-/// How an instance is chosen.
+/// A load-balancing policy.
 #[derive(Clone, Default)]
 pub enum Picker {
-    /// One after the other.
+    /// Cycles through the instances.
     #[default]
     RoundRobin,
-    /// Any, all alike.
+    /// Picks uniformly at random.
     Random,
-    /// The one with the fewest open requests of this client; of several such, the next in turn.
+    /// Picks the lowest [`Candidate::in_flight`], breaking ties by round robin.
     LeastInFlight,
-    /// A function of the candidates: an index, or `None` to refuse them all.
-    Custom(Arc<Custom>),
+    /// Calls a function that returns a candidate's index, or `None` to fail the call.
+    Custom(Arc<PickFn>),
 }
 
 impl fmt::Debug for Picker {
@@ -47,26 +45,26 @@ impl fmt::Debug for Picker {
 }
 
 impl Picker {
-    /// The index of the chosen one. `turn` rises by one for each call, `chance` is any random number.
-    pub(crate) fn pick(&self, candidates: &[Candidate], turn: usize, chance: u64) -> Option<usize> {
+    /// Returns the index of the selected candidate. `counter` increases by one per call.
+    pub(crate) fn pick(&self, candidates: &[Candidate], counter: usize, random: u64) -> Option<usize> {
         if candidates.is_empty() {
             return None;
         }
         let count = candidates.len();
         let strategy = match self {
-            Self::RoundRobin => PickStrategy::RoundRobin(turn),
-            Self::Random => PickStrategy::Random(chance),
-            Self::LeastInFlight => PickStrategy::LeastLoaded(turn),
-            Self::Custom(choose) => return choose(candidates).filter(|at| *at < count),
+            Self::RoundRobin => PickStrategy::RoundRobin(counter),
+            Self::Random => PickStrategy::Random(random),
+            Self::LeastInFlight => PickStrategy::LeastLoaded(counter),
+            Self::Custom(choose) => return choose(candidates).filter(|index| *index < count),
         };
         strategy.pick(count, |index| candidates[index].in_flight)
     }
 }
 
-/// Those that may be called: all that serve on living nodes, or, when there is none, those on suspected ones.
-pub(crate) fn callable<V: Deref<Target = InstanceView>>(instances: impl Iterator<Item = V>) -> Vec<V> {
+/// Keeps serving instances on healthy nodes, falling back to suspect nodes if there are none.
+pub(crate) fn filter_callable<V: Deref<Target = InstanceView>>(instances: impl Iterator<Item = V>) -> Vec<V> {
     let mut callable: Vec<V> = instances.filter(|view| view.is_callable()).collect();
-    let alive = |view: &V| Routable::of(view.lifecycle, view.state) == Routable::Yes;
+    let alive = |view: &V| Routability::from_state(view.lifecycle, view.state) == Routability::Yes;
     if callable.iter().any(alive) {
         callable.retain(alive);
     }
@@ -102,31 +100,31 @@ mod tests {
     }
 
     fn candidates(loads: &[usize]) -> Vec<Candidate> {
-        let candidate = |(at, load): (usize, &usize)| Candidate {
-            instance: Arc::new(instance(&format!("n{at}"), Lifecycle::Serving, NodeState::Alive)),
+        let candidate = |(index, load): (usize, &usize)| Candidate {
+            instance: Arc::new(instance(&format!("n{index}"), Lifecycle::Serving, NodeState::Alive)),
             in_flight: *load,
         };
         loads.iter().enumerate().map(candidate).collect()
     }
 
     #[test]
-    fn each_picker_keeps_its_word() {
+    fn pickers_select_expected_candidates() {
         let three = candidates(&[2, 1, 1]);
-        let turns = |picker: &Picker| (0..6).map(|turn| picker.pick(&three, turn, 0).unwrap()).collect::<Vec<_>>();
-        assert_eq!(turns(&Picker::RoundRobin), [0, 1, 2, 0, 1, 2]);
-        assert_eq!(turns(&Picker::LeastInFlight), [1, 1, 2, 1, 1, 2]);
+        let picks = |picker: &Picker| (0..6).map(|counter| picker.pick(&three, counter, 0).unwrap()).collect::<Vec<_>>();
+        assert_eq!(picks(&Picker::RoundRobin), [0, 1, 2, 0, 1, 2]);
+        assert_eq!(picks(&Picker::LeastInFlight), [1, 1, 2, 1, 1, 2]);
         assert_eq!(Picker::Random.pick(&three, 0, u64::MAX), Some((u64::MAX % 3) as usize));
         let last = Picker::Custom(Arc::new(|candidates| candidates.len().checked_sub(1)));
         assert_eq!(last.pick(&three, 0, 0), Some(2));
-        let wild = Picker::Custom(Arc::new(|_| Some(99)));
-        assert_eq!(wild.pick(&three, 0, 0), None);
+        let out_of_range = Picker::Custom(Arc::new(|_| Some(99)));
+        assert_eq!(out_of_range.pick(&three, 0, 0), None);
         for picker in [Picker::RoundRobin, Picker::Random, Picker::LeastInFlight, last] {
             assert_eq!(picker.pick(&[], 3, 7), None);
         }
     }
 
     #[test]
-    fn only_those_that_serve_within_reach_are_called_and_suspects_last() {
+    fn suspect_instances_are_used_only_as_fallback() {
         use Lifecycle::Draining;
         use Lifecycle::Serving;
         let all = vec![
@@ -135,7 +133,7 @@ mod tests {
             instance("c", Serving, NodeState::Unreachable),
         ];
         let names =
-            |all: &[InstanceView]| callable(all.iter()).iter().map(|view| view.id.node.to_string()).collect::<Vec<_>>();
+            |all: &[InstanceView]| filter_callable(all.iter()).iter().map(|view| view.id.node.to_string()).collect::<Vec<_>>();
         assert_eq!(names(&all), ["b"]);
         let with_alive = [all, vec![instance("d", Serving, NodeState::Alive)]].concat();
         assert_eq!(names(&with_alive), ["d"]);

@@ -1,6 +1,4 @@
-//! What a caller holds while answers come: a stream of values, or both directions.
-//!
-//! Made by [`crate::Client`]. Dropping one cancels the call. Bounds: those of the stream below.
+//! Client side of streaming calls. Dropping a stream cancels its call.
 
 use std::pin::Pin;
 use std::task::Context;
@@ -18,45 +16,45 @@ use crate::typed_stream::Sender;
 use crate::discovery::instances::InstanceId;
 use crate::client::balancer::InFlight;
 
-/// Answers as they come; a [`Stream`] that ends after a clean end or the first error.
-pub struct Answers<T> {
-    /// None after the first error: the same for streams that would go on, local ones say.
+/// A [`Stream`] of responses that ends after the first error. Dropping it cancels the call.
+pub struct ResponseStream<T> {
+    /// Cleared on the first error, so that local streams behave like remote ones.
     inner: Option<BoxStream<'static, Result<T, CallError>>>,
 }
 
-impl<T> std::fmt::Debug for Answers<T> {
+impl<T> std::fmt::Debug for ResponseStream<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Answers")
+        f.write_str("ResponseStream")
     }
 }
 
-impl<T: Send + 'static> Answers<T> {
-    /// Answers made by this program, for operators and local services.
+impl<T: Send + 'static> ResponseStream<T> {
+    /// Wraps a local stream, for use in operators and services.
     pub fn new(stream: impl Stream<Item = Result<T, CallError>> + Send + 'static) -> Self {
         Self { inner: Some(stream.boxed()) }
     }
 
-    /// One answer.
+    /// Creates a stream with a single response.
     pub fn once(value: T) -> Self {
         Self::new(futures::stream::iter([Ok(value)]))
     }
 
-    /// The next answer; `None` after the end.
+    /// Returns the next response, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<T, CallError>> {
         StreamExt::next(self).await
     }
 
-    /// All answers, or the first error.
-    pub async fn all(mut self) -> Result<Vec<T>, CallError> {
-        let mut all = Vec::new();
-        while let Some(answer) = self.next().await {
-            all.push(answer?);
+    /// Collects all responses, stopping at the first error.
+    pub async fn collect_all(mut self) -> Result<Vec<T>, CallError> {
+        let mut responses = Vec::new();
+        while let Some(response) = self.next().await {
+            responses.push(response?);
         }
-        Ok(all)
+        Ok(responses)
     }
 }
 
-impl<T> Stream for Answers<T> {
+impl<T> Stream for ResponseStream<T> {
     type Item = Result<T, CallError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -69,21 +67,21 @@ impl<T> Stream for Answers<T> {
     }
 }
 
-/// Answers from a receiver; `kept` is dropped with the last of them.
-pub(crate) fn from_receiver<T, K>(receiver: Receiver<T>, kept: K) -> Answers<T>
+/// Wraps a receiver, holding `guard` until the stream ends.
+pub(crate) fn from_receiver<T, K>(receiver: Receiver<T>, guard: K) -> ResponseStream<T>
 where
     T: DeserializeOwned + Send + 'static,
     K: Send + 'static,
 {
-    Answers::new(futures::stream::unfold(Some((receiver, kept)), |state| async move {
-        let (mut receiver, kept) = state?;
+    ResponseStream::new(futures::stream::unfold(Some((receiver, guard)), |state| async move {
+        let (mut receiver, guard) = state?;
         let next = receiver.next().await?;
-        let over = next.is_err();
-        Some((next, (!over).then_some((receiver, kept))))
+        let failed = next.is_err();
+        Some((next, (!failed).then_some((receiver, guard))))
     }))
 }
 
-/// Both directions of one call.
+/// The client side of a bidirectional streaming call.
 #[derive(Debug)]
 pub struct Duplex<Req, Resp> {
     instance: InstanceId,
@@ -106,33 +104,36 @@ where
         Self { instance, sender, receiver, in_flight }
     }
 
-    /// Who answers.
+    /// Returns the instance that accepted the call.
     #[must_use]
     pub fn instance(&self) -> &InstanceId {
         &self.instance
     }
 
-    /// Sends one value; waits while the other side is behind. [`crate::RequestFault::Cancelled`] says that the other side
-    /// reads no more; [`Self::next`] then tells how it ended.
+    /// Sends a value, waiting under backpressure.
+    ///
+    /// # Errors
+    /// [`crate::RequestError::Cancelled`] means that the server stopped reading. Call
+    /// [`Self::next`] to find out why.
     pub async fn send(&self, value: &Req) -> Result<(), CallError> {
         self.sender.send(value).await
     }
 
-    /// The next answer; `None` after a clean end.
+    /// Returns the next response, or `None` once the server has finished.
     pub async fn next(&mut self) -> Option<Result<Resp, CallError>> {
         self.receiver.next().await
     }
 
-    /// Says that no value will follow; the answers go on.
+    /// Closes the request direction and returns the remaining responses.
     #[must_use]
-    pub fn end(self) -> Answers<Resp> {
+    pub fn end(self) -> ResponseStream<Resp> {
         self.sender.end();
         from_receiver(self.receiver, self.in_flight)
     }
 
-    /// Both directions on their own, for two tasks.
+    /// Splits the call into halves that can be used from separate tasks.
     #[must_use]
-    pub fn split(self) -> (Sender<Req>, Answers<Resp>) {
+    pub fn split(self) -> (Sender<Req>, ResponseStream<Resp>) {
         (self.sender, from_receiver(self.receiver, self.in_flight))
     }
 }

@@ -1,6 +1,4 @@
-//! Instances of endpoints as a sorted list, and the difference between two such lists. Pure.
-//!
-//! Called by clients and watches with the directory's snapshot. Bounds: one row an instance.
+//! Lists the instances in a directory snapshot and diffs two such lists.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,20 +10,20 @@ use starling_ids::NodeId;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::discovery::NodeState;
-use starling_cluster::discovery::Routable;
+use starling_cluster::discovery::Routability;
 use starling_cluster::discovery::Snapshot;
 
-/// The product's own endpoints.
-pub(crate) const RESERVED: &str = "starling";
+/// Namespace of Starling's internal endpoints.
+pub(crate) const RESERVED_NAMESPACE: &str = "starling";
 
-/// One instance in one life of its node. After a restart of the node it is another instance.
+/// Identifies an endpoint on one node incarnation. Restarting the node yields a new instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InstanceId {
-    /// What it answers to.
+    /// The endpoint's full name.
     pub endpoint: EndpointName,
-    /// Where.
+    /// The hosting node.
     pub node: NodeId,
-    /// In which life.
+    /// The node's incarnation, which increases on restart.
     pub incarnation: Incarnation,
 }
 
@@ -35,31 +33,31 @@ impl std::fmt::Display for InstanceId {
     }
 }
 
-/// What this node knows about an instance.
+/// An instance as recorded in the local directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceView {
-    /// Which.
+    /// Endpoint, node and incarnation.
     pub id: InstanceId,
-    /// What for.
+    /// The type of service that the instance provides.
     pub kind: InstanceKind,
-    /// Where in its life.
+    /// Published state, such as serving or draining.
     pub lifecycle: Lifecycle,
-    /// What membership and this node's links say about its node.
+    /// Health of the hosting node, according to membership and local links.
     pub state: NodeState,
-    /// As published.
+    /// Labels published by the instance.
     pub labels: BTreeMap<String, String>,
 }
 
 impl InstanceView {
-    /// Whether a request may be sent to it now: it serves, and its node is not known to be out of reach.
+    /// Returns whether the instance is serving and its node is not known to be unreachable.
     #[must_use]
     pub fn is_callable(&self) -> bool {
-        Routable::of(self.lifecycle, self.state) != Routable::No
+        Routability::from_state(self.lifecycle, self.state) != Routability::No
     }
 }
 
-/// The instances that `wanted` takes, sorted by (endpoint, node): the same snapshot gives the same list everywhere.
-pub(crate) fn list(snapshot: &Snapshot, wanted: impl Fn(&InstanceView) -> bool) -> Vec<InstanceView> {
+/// Returns the instances that match `filter`, sorted by (endpoint, node).
+pub(crate) fn list(snapshot: &Snapshot, filter: impl Fn(&InstanceView) -> bool) -> Vec<InstanceView> {
     let views = snapshot.nodes.iter().flat_map(|view| {
         view.record.instances.iter().map(move |instance| InstanceView {
             id: InstanceId {
@@ -73,16 +71,16 @@ pub(crate) fn list(snapshot: &Snapshot, wanted: impl Fn(&InstanceView) -> bool) 
             labels: instance.labels.clone(),
         })
     });
-    let mut list: Vec<InstanceView> = views.filter(wanted).collect();
-    list.sort_by(|one, two| one.id.cmp(&two.id));
+    let mut list: Vec<InstanceView> = views.filter(filter).collect();
+    list.sort_by(|a, b| a.id.cmp(&b.id));
     list
 }
 
 /// Instances of one endpoint, sorted by node; cheaper than [`list`] on a large directory.
-pub(crate) fn of(snapshot: &Snapshot, endpoint: &EndpointName) -> Vec<InstanceView> {
-    let found = |view: &starling_cluster::discovery::NodeView| {
-        let at = view.record.instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint)).ok()?;
-        let instance = &view.record.instances[at];
+pub(crate) fn for_endpoint(snapshot: &Snapshot, endpoint: &EndpointName) -> Vec<InstanceView> {
+    let find_instance = |view: &starling_cluster::discovery::NodeView| {
+        let index = view.record.instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint)).ok()?;
+        let instance = &view.record.instances[index];
         let (node, incarnation) = (view.record.node.clone(), view.record.incarnation);
         Some(InstanceView {
             id: InstanceId { endpoint: endpoint.clone(), node, incarnation },
@@ -92,24 +90,26 @@ pub(crate) fn of(snapshot: &Snapshot, endpoint: &EndpointName) -> Vec<InstanceVi
             labels: instance.labels.clone(),
         })
     };
-    snapshot.nodes.iter().filter_map(found).collect()
+    snapshot.nodes.iter().filter_map(find_instance).collect()
 }
 
-/// News about instances.
+/// A change to a watched set of instances.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceEvent {
-    /// Forget what you have: these are all, sorted. Always the first event; later after a burst of changes.
+    /// The complete sorted set, which replaces all earlier state. Emitted first and after a burst
+    /// of changes.
     Resync(Vec<InstanceView>),
-    /// A new one.
+    /// An instance was registered.
     Added(InstanceView),
-    /// Lifecycle, node state or labels are others now.
+    /// An instance's lifecycle, node state or labels changed.
     Changed(InstanceView),
-    /// It is gone: unregistered, or its node is down or in another life.
+    /// An instance was unregistered, or its node went down or restarted.
     Removed(InstanceId),
 }
 
-/// What turns `old` into `new`, both sorted by id: removals and changes in order. More than `max` become one resync.
-pub(crate) fn difference(old: &[InstanceView], new: &[InstanceView], max: usize) -> Vec<InstanceEvent> {
+/// Returns the events that turn `old` into `new`, both sorted by ID, or a single resync if there
+/// would be more than `max_events`.
+pub(crate) fn diff(old: &[InstanceView], new: &[InstanceView], max_events: usize) -> Vec<InstanceEvent> {
     let mut events = Vec::new();
     let (mut left, mut right) = (old.iter().peekable(), new.iter().peekable());
     loop {
@@ -117,17 +117,17 @@ pub(crate) fn difference(old: &[InstanceView], new: &[InstanceView], max: usize)
             (None, None) => break,
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
-            (Some(before), Some(now)) => before.id.cmp(&now.id),
+            (Some(previous), Some(current)) => previous.id.cmp(&current.id),
         };
-        let before = if order.is_le() { left.next() } else { None };
-        let now = if order.is_ge() { right.next() } else { None };
-        match (before, now) {
-            (Some(before), Some(now)) if before != now => events.push(InstanceEvent::Changed(now.clone())),
-            (Some(before), None) => events.push(InstanceEvent::Removed(before.id.clone())),
-            (None, Some(now)) => events.push(InstanceEvent::Added(now.clone())),
+        let previous = if order.is_le() { left.next() } else { None };
+        let current = if order.is_ge() { right.next() } else { None };
+        match (previous, current) {
+            (Some(previous), Some(current)) if previous != current => events.push(InstanceEvent::Changed(current.clone())),
+            (Some(previous), None) => events.push(InstanceEvent::Removed(previous.id.clone())),
+            (None, Some(current)) => events.push(InstanceEvent::Added(current.clone())),
             _ => {}
         }
-        if events.len() > max {
+        if events.len() > max_events {
             return vec![InstanceEvent::Resync(new.to_vec())];
         }
     }
@@ -158,7 +158,7 @@ mod tests {
         let lifecycle = prop_oneof![Just(Lifecycle::Serving), Just(Lifecycle::Draining)];
         proptest::collection::btree_map(0..20u8, lifecycle, 0..20).prop_map(|map| {
             let mut views: Vec<_> = map.into_iter().map(|(node, lifecycle)| view(node, lifecycle)).collect();
-            views.sort_by(|one, two| one.id.cmp(&two.id));
+            views.sort_by(|a, b| a.id.cmp(&b.id));
             views
         })
     }
@@ -174,13 +174,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn applying_the_difference_gives_the_new_list(old in views(), new in views(), max in 0..30usize) {
+        fn applying_diff_yields_the_new_list(old in views(), new in views(), max_events in 0..30usize) {
             let mut list: BTreeMap<_, _> = old.iter().map(|view| (view.id.clone(), view.clone())).collect();
-            let events = difference(&old, &new, max);
-            prop_assert!(events.len() <= max.max(1));
+            let events = diff(&old, &new, max_events);
+            prop_assert!(events.len() <= max_events.max(1));
             events.into_iter().for_each(|event| apply(&mut list, event));
             prop_assert_eq!(list.into_values().collect::<Vec<_>>(), new.clone());
-            prop_assert!(difference(&new, &new, max).is_empty());
+            prop_assert!(diff(&new, &new, max_events).is_empty());
         }
     }
 }

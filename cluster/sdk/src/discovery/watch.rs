@@ -1,7 +1,4 @@
-//! News about instances, derived from the directory's snapshots.
-//!
-//! Called by programs. A reader that falls behind gets fewer, larger differences, never a gap. Bounds: at most
-//! [`EVENTS_MAX`] events wait; more become one resync.
+//! Streams instance changes by diffing directory snapshots.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,22 +17,24 @@ use crate::discovery::instances::InstanceView;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
 
-/// Changes told one by one; more at once are told as a whole.
-const EVENTS_MAX: usize = 256;
+/// Larger diffs are replaced by a resync.
+const MAX_PENDING_EVENTS: usize = 256;
 
-type Wanted = dyn Fn(&InstanceView) -> bool + Send + Sync;
+type InstanceFilter = dyn Fn(&InstanceView) -> bool + Send + Sync;
 
-/// A [`Stream`] of [`InstanceEvent`]s, the first of which is a resync with what is known now. Ends with the node.
+/// A [`Stream`] of [`InstanceEvent`]s that starts with a `Resync` and ends when the local node
+/// shuts down.
 ///
-/// What holds, for a reader that applies every event to a map by [`crate::InstanceId`]:
+/// A reader that applies every event to a map keyed by [`crate::InstanceId`] can rely on the
+/// following:
 ///
-/// - After the last event that is ready, the map is what [`crate::Mesh::list_instances`] shows.
-/// - `Added` is only told of instances that the map lacks, `Changed` and `Removed` only of those it has. A node that
-///   starts again is another instance: the old one is removed.
-/// - Events are net: changes that came while the reader was busy are told as one, or not at all when they cancelled one
-///   another out. Nothing is queued for a slow reader, so it costs no memory, and is never told something outdated.
-/// - More than 256 changes at once come as one `Resync`: forget the map and take this one.
-/// - Nodes see changes of others within a gossip round or two of one another, not at the same moment.
+/// - Once no event is ready, the map matches the watched subset of [`crate::Mesh::list_instances`].
+/// - `Added` is emitted only for absent keys, `Changed` and `Removed` only for present ones. A node
+///   restart removes the node's old instances.
+/// - Changes are coalesced while the reader is busy, so a slow reader builds no backlog.
+/// - More than 256 changes at once arrive as one `Resync`, which replaces the map.
+/// - Views are eventually consistent: nodes see a change within one or two gossip rounds of each
+///   other.
 pub struct InstanceWatch {
     events: BoxStream<'static, InstanceEvent>,
 }
@@ -46,18 +45,18 @@ impl std::fmt::Debug for InstanceWatch {
     }
 }
 
-struct State {
+struct WatchState {
     mesh: Mesh,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    wanted: Box<Wanted>,
-    told: Option<Vec<InstanceView>>,
-    waiting: VecDeque<InstanceEvent>,
+    filter: Box<InstanceFilter>,
+    reported: Option<Vec<InstanceView>>,
+    pending: VecDeque<InstanceEvent>,
 }
 
 impl InstanceWatch {
-    pub(crate) fn new(mesh: &Mesh, wanted: impl Fn(&InstanceView) -> bool + Send + Sync + 'static) -> Self {
-        let (snapshots, wanted, waiting) = (mesh.watch(), Box::new(wanted), VecDeque::new());
-        let state = State { mesh: mesh.clone(), snapshots, wanted, told: None, waiting };
+    pub(crate) fn new(mesh: &Mesh, filter: impl Fn(&InstanceView) -> bool + Send + Sync + 'static) -> Self {
+        let (snapshots, filter, pending) = (mesh.watch(), Box::new(filter), VecDeque::new());
+        let state = WatchState { mesh: mesh.clone(), snapshots, filter, reported: None, pending };
         let events = futures::stream::unfold(state, |mut state| async move {
             let event = state.next().await?;
             Some((event, state))
@@ -65,7 +64,7 @@ impl InstanceWatch {
         Self { events: events.boxed() }
     }
 
-    /// The next news; `None` when the node has ended.
+    /// Returns the next event, or `None` once the node has shut down.
     pub async fn next(&mut self) -> Option<InstanceEvent> {
         self.events.next().await
     }
@@ -79,23 +78,23 @@ impl Stream for InstanceWatch {
     }
 }
 
-impl State {
+impl WatchState {
     async fn next(&mut self) -> Option<InstanceEvent> {
         loop {
-            if let Some(event) = self.waiting.pop_front() {
+            if let Some(event) = self.pending.pop_front() {
                 return Some(event);
             }
-            if self.told.is_some() {
+            if self.reported.is_some() {
                 tokio::select! {
                     changed = self.snapshots.changed() => changed.ok()?,
-                    () = self.mesh.ended() => return None,
+                    () = self.mesh.stopped() => return None,
                 }
             }
             let snapshot = self.snapshots.borrow_and_update().clone();
-            let now = instances::list(&snapshot, &self.wanted);
-            match self.told.replace(now.clone()) {
-                None => return Some(InstanceEvent::Resync(now)),
-                Some(before) => self.waiting = instances::difference(&before, &now, EVENTS_MAX).into(),
+            let current = instances::list(&snapshot, &self.filter);
+            match self.reported.replace(current.clone()) {
+                None => return Some(InstanceEvent::Resync(current)),
+                Some(previous) => self.pending = instances::diff(&previous, &current, MAX_PENDING_EVENTS).into(),
             }
         }
     }

@@ -1,7 +1,5 @@
-//! Who is inside an endpoint: counts requests, lets no more in than agreed, and tells when the last one has left.
-//!
-//! Called around every handler; one gate for each endpoint, drained by [`crate::ServedEndpoint`], and one for all of a
-//! node, drained when it leaves. Bounds: `max` requests at a time.
+//! Concurrency limiting and draining. Each endpoint has a limiter, and a node-wide one supports
+//! graceful shutdown.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -10,89 +8,89 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-/// When a refused asker may try again.
+/// Retry hint for `Overloaded` rejections.
 const RETRY_AFTER_MS: u64 = 100;
 
-/// The door of one endpoint.
+/// Counts in-flight requests and rejects those over the limit.
 #[derive(Debug)]
-pub(crate) struct Gate {
-    inside: AtomicUsize,
+pub(crate) struct ConcurrencyLimiter {
+    in_flight: AtomicUsize,
     closed: AtomicBool,
-    left: Notify,
-    max: usize,
+    idle: Notify,
+    max_in_flight: usize,
 }
 
-/// One request inside. Leaves when dropped.
+/// Counts as one in-flight request until dropped.
 #[derive(Debug)]
-pub(crate) struct Pass(Arc<Gate>);
+pub(crate) struct RequestPermit(Arc<ConcurrencyLimiter>);
 
-impl Gate {
-    pub(crate) fn new(max: usize) -> Arc<Self> {
+impl ConcurrencyLimiter {
+    pub(crate) fn new(max_in_flight: usize) -> Arc<Self> {
         Arc::new(Self {
-            inside: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
-            left: Notify::new(),
-            max: max.max(1),
+            idle: Notify::new(),
+            max_in_flight: max_in_flight.max(1),
         })
     }
 
-    /// Lets one request in, or says why not.
-    pub(crate) fn enter(self: &Arc<Self>) -> Result<Pass, Fault> {
-        self.enter_from(false)
+    /// Admits a request, or fails with `Draining` or `Overloaded`.
+    pub(crate) fn try_acquire(self: &Arc<Self>) -> Result<RequestPermit, RpcError> {
+        self.try_acquire_with(false)
     }
 
-    /// The same; one from `inside` of the node is let in while it drains, so that what runs can finish.
-    pub(crate) fn enter_from(self: &Arc<Self>, inside: bool) -> Result<Pass, Fault> {
-        // Counted first, then looked at: a drain that begins between the two sees the count or is seen here.
-        let before = self.inside.fetch_add(1, Ordering::SeqCst);
-        let pass = Pass(self.clone());
-        if !inside && self.is_closed() {
-            return Err(Fault::new(FaultKind::Draining, "this instance takes nothing new"));
+    /// Like [`Self::try_acquire`], but `allow_draining` admits the request even after
+    /// [`Self::close`].
+    pub(crate) fn try_acquire_with(self: &Arc<Self>, allow_draining: bool) -> Result<RequestPermit, RpcError> {
+        // Increment before checking `closed`, so that a concurrent drain either sees this request
+        // or rejects it.
+        let previous = self.in_flight.fetch_add(1, Ordering::SeqCst);
+        let permit = RequestPermit(self.clone());
+        if !allow_draining && self.is_closed() {
+            return Err(RpcError::new(RpcErrorKind::Draining, "instance is draining"));
         }
-        if before >= self.max {
-            let fault = Fault::new(FaultKind::Overloaded, format!("{} requests are under way here", self.max));
-            return Err(fault.retry_after_ms(RETRY_AFTER_MS));
+        if previous >= self.max_in_flight {
+            let error = RpcError::new(RpcErrorKind::Overloaded, format!("concurrency limit of {} requests reached", self.max_in_flight));
+            return Err(error.retry_after_ms(RETRY_AFTER_MS));
         }
-        Ok(pass)
+        Ok(permit)
     }
 
-    /// Lets nobody in from now on.
+    /// Stops admitting requests.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
     }
 
-    /// Whether it lets nobody in.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
     }
 
-    /// Requests inside.
-    pub(crate) fn inside(&self) -> usize {
-        self.inside.load(Ordering::SeqCst)
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.load(Ordering::SeqCst)
     }
 
-    /// Resolves when nobody is inside.
-    pub(crate) async fn empty(&self) {
+    /// Waits until no request is in flight.
+    pub(crate) async fn wait_idle(&self) {
         loop {
-            let left = self.left.notified();
-            let mut left = std::pin::pin!(left);
-            // Registered before the count is read, so that a leave in between is not missed.
-            left.as_mut().enable();
-            if self.inside() == 0 {
+            let idle = self.idle.notified();
+            let mut idle = std::pin::pin!(idle);
+            // Register before reading the count, to avoid a lost wakeup.
+            idle.as_mut().enable();
+            if self.in_flight() == 0 {
                 return;
             }
-            left.await;
+            idle.await;
         }
     }
 }
 
-impl Drop for Pass {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
-        if self.0.inside.fetch_sub(1, Ordering::SeqCst) == 1 {
-            self.0.left.notify_waiters();
+        if self.0.in_flight.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.0.idle.notify_waiters();
         }
     }
 }
@@ -102,18 +100,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_full_gate_refuses_a_closed_one_drains() {
-        let gate = Gate::new(2);
-        let (one, two) = (gate.enter().unwrap(), gate.enter().unwrap());
-        assert_eq!(gate.enter().unwrap_err().kind, FaultKind::Overloaded);
-        drop(one);
-        let three = gate.enter().unwrap();
-        gate.close();
-        assert_eq!(gate.enter().unwrap_err().kind, FaultKind::Draining);
-        let mut empty = Box::pin(gate.empty());
-        assert!(futures::poll!(&mut empty).is_pending());
-        drop((two, three));
-        empty.await;
-        assert_eq!(gate.inside(), 0);
+    async fn rejects_when_full_and_drains_when_closed() {
+        let limiter = ConcurrencyLimiter::new(2);
+        let (first, second) = (limiter.try_acquire().unwrap(), limiter.try_acquire().unwrap());
+        assert_eq!(limiter.try_acquire().unwrap_err().kind, RpcErrorKind::Overloaded);
+        drop(first);
+        let third = limiter.try_acquire().unwrap();
+        limiter.close();
+        assert_eq!(limiter.try_acquire().unwrap_err().kind, RpcErrorKind::Draining);
+        let mut idle = Box::pin(limiter.wait_idle());
+        assert!(futures::poll!(&mut idle).is_pending());
+        drop((second, third));
+        idle.await;
+        assert_eq!(limiter.in_flight(), 0);
     }
 }

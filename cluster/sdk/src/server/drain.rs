@@ -8,24 +8,24 @@ use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::mesh::Extension;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-use super::admission::Gate;
-use super::handlers::Door;
-use super::handlers::Run;
+use super::admission::ConcurrencyLimiter;
+use super::handlers::EndpointHandler;
+use super::handlers::HandlerFn;
 
 /// In-flight requests and undelivered messages of one node.
 pub(crate) struct DrainState {
     /// Requests running in handlers. Closed when the node starts to leave.
-    gate: Arc<Gate>,
+    limiter: Arc<ConcurrencyLimiter>,
     /// Outboxes that still hold messages for remote actors.
-    outgoing: Arc<Gate>,
+    outgoing: Arc<ConcurrencyLimiter>,
 }
 
 impl Default for DrainState {
     fn default() -> Self {
-        Self { gate: Gate::new(usize::MAX), outgoing: Gate::new(usize::MAX) }
+        Self { limiter: ConcurrencyLimiter::new(usize::MAX), outgoing: ConcurrencyLimiter::new(usize::MAX) }
     }
 }
 
@@ -36,56 +36,56 @@ impl Extension for DrainState {
 }
 
 impl DrainState {
-    pub(crate) fn of(mesh: &Mesh) -> Arc<Self> {
+    pub(crate) fn from_mesh(mesh: &Mesh) -> Arc<Self> {
         mesh.extension()
     }
 
-    /// The door of an endpoint with its own gate behind this node's.
-    pub(crate) fn door(&self, mesh: &Mesh, gate: Arc<Gate>, run: Arc<Run>) -> Door {
-        Door { gate, node: self.gate.clone(), home: mesh.node().clone(), run }
+    /// Wraps `handler` in the node-wide limiter and the endpoint's own `limiter`.
+    pub(crate) fn endpoint_handler(&self, mesh: &Mesh, limiter: Arc<ConcurrencyLimiter>, handler: Arc<HandlerFn>) -> EndpointHandler {
+        EndpointHandler { endpoint_limiter: limiter, node_limiter: self.limiter.clone(), local_node: mesh.node().clone(), handler }
     }
 
     #[cfg(test)]
-    pub(crate) fn gate_inside(&self) -> usize {
-        self.gate.inside()
+    pub(crate) fn in_flight(&self) -> usize {
+        self.limiter.in_flight()
     }
 
-    /// Counts messages to remote actors until they have arrived.
-    pub(crate) fn outgoing(&self) -> &Arc<Gate> {
+    /// Returns the limiter that tracks unflushed outboxes.
+    pub(crate) fn outgoing(&self) -> &Arc<ConcurrencyLimiter> {
         &self.outgoing
     }
 
-    /// Refuses what a node that leaves does not begin any more.
-    pub(crate) fn check_staying(&self) -> Result<(), Fault> {
-        if self.gate.is_closed() {
-            return Err(Fault::new(FaultKind::Draining, "this node is leaving the cluster"));
+    pub(crate) fn ensure_not_draining(&self) -> Result<(), RpcError> {
+        if self.limiter.is_closed() {
+            return Err(RpcError::new(RpcErrorKind::Draining, "this node is leaving the cluster"));
         }
         Ok(())
     }
 
-    /// Takes nothing new from other nodes, tells the cluster so, and waits for what runs: at most `limit`.
-    async fn drain(&self, mesh: &Mesh, limit: Duration) {
-        self.gate.close();
+    /// Rejects new remote requests, publishes the draining state and waits up to `timeout` for
+    /// in-flight work.
+    async fn drain(&self, mesh: &Mesh, timeout: Duration) {
+        self.limiter.close();
         let serving = |kind, lifecycle| kind == InstanceKind::Service && lifecycle == Lifecycle::Serving;
-        let own = mesh.own_record();
-        if own.instances.iter().any(|instance| serving(instance.kind, instance.lifecycle)) {
-            let told = mesh.publish(|record| {
+        let local_record = mesh.local_record();
+        if local_record.instances.iter().any(|instance| serving(instance.kind, instance.lifecycle)) {
+            let result = mesh.publish(|record| {
                 let services = record.instances.iter_mut();
                 for instance in services.filter(|instance| serving(instance.kind, instance.lifecycle)) {
                     instance.lifecycle = Lifecycle::Draining;
                 }
             });
-            if let Err(error) = told {
-                tracing::debug!(%error, "the drain was not announced; askers are refused one by one");
+            if let Err(error) = result {
+                tracing::debug!(%error, "failed to publish draining state; new requests are still rejected");
             }
         }
-        let empty = async {
-            self.gate.empty().await;
-            self.outgoing.empty().await;
+        let idle = async {
+            self.limiter.wait_idle().await;
+            self.outgoing.wait_idle().await;
         };
-        if tokio::time::timeout(limit, empty).await.is_err() {
-            let (requests, messages) = (self.gate.inside(), self.outgoing.inside());
-            tracing::warn!(requests, messages, ?limit, "left with work of programs under way");
+        if tokio::time::timeout(timeout, idle).await.is_err() {
+            let (requests, messages) = (self.limiter.in_flight(), self.outgoing.in_flight());
+            tracing::warn!(requests, messages, ?timeout, "drain timed out with SDK requests or messages in flight");
         }
     }
 }

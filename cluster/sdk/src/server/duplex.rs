@@ -1,7 +1,4 @@
-//! A call both ways before it is taken: its handler looks at it, then accepts it or returns a fault.
-//!
-//! Handed to handlers of [`crate::Endpoint::serve_opening`]. Until it is accepted no data flows and the asker waits for
-//! the verdict, at most 30 s and never past its deadline. Bounds: none of its own.
+//! Accepts or rejects incoming bidirectional calls.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -17,68 +14,71 @@ use tokio::sync::oneshot;
 use crate::typed_stream::Receiver;
 use crate::typed_stream::Sender;
 use starling_cluster::transport::stream::Acceptor;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 use starling_cluster::transport::stream::StreamTx;
 
-/// A call that wants in. Returning a fault instead of accepting refuses it with that fault.
+/// A bidirectional call that has not been accepted yet. The handler rejects it by returning an
+/// error.
+///
+/// No data flows before [`Self::accept`]. The caller waits up to 30 s, or until its deadline.
 #[derive(Debug)]
-pub struct Opening<Req, Resp> {
-    door: Verdict,
-    _of: PhantomData<fn(Req) -> Resp>,
+pub struct IncomingDuplex<Req, Resp> {
+    completion: DuplexCompletion,
+    _marker: PhantomData<fn(Req) -> Resp>,
 }
 
-/// What became of a call, shared by its handler and by whoever concludes it.
+/// Completes a call after its handler returns.
 #[derive(Debug, Clone)]
-pub(crate) struct Verdict(Arc<Mutex<Stage>>);
+pub(crate) struct DuplexCompletion(Arc<Mutex<DuplexState>>);
 
 #[derive(Debug)]
-enum Stage {
-    Asked(Acceptor),
-    /// Accepted; the sending half comes back when the handler is done with it.
-    Taken(oneshot::Receiver<StreamTx>),
-    Over,
+enum DuplexState {
+    Pending(Acceptor),
+    /// The channel returns the send half when the handler drops its [`Sender`].
+    Accepted(oneshot::Receiver<StreamTx>),
+    Finished,
 }
 
-impl<Req: DeserializeOwned, Resp: Serialize> Opening<Req, Resp> {
-    pub(crate) fn new(acceptor: Acceptor) -> (Self, Verdict) {
-        let door = Verdict(Arc::new(Mutex::new(Stage::Asked(acceptor))));
-        (Self { door: door.clone(), _of: PhantomData }, door)
+impl<Req: DeserializeOwned, Resp: Serialize> IncomingDuplex<Req, Resp> {
+    pub(crate) fn new(acceptor: Acceptor) -> (Self, DuplexCompletion) {
+        let completion = DuplexCompletion(Arc::new(Mutex::new(DuplexState::Pending(acceptor))));
+        (Self { completion: completion.clone(), _marker: PhantomData }, completion)
     }
 
-    /// Takes the call. Fails when its asker waits no more.
-    pub fn accept(self) -> Result<(Receiver<Req>, Sender<Resp>), Fault> {
-        let left = || Fault::new(FaultKind::Unavailable, "the asker has left");
-        let mut stage = self.door.lock();
-        let Stage::Asked(acceptor) = std::mem::replace(&mut *stage, Stage::Over) else { return Err(left()) };
-        let (tx, rx) = acceptor.accept(Bytes::new()).ok_or_else(left)?;
-        let (sender, back) = Sender::on_loan(tx);
-        *stage = Stage::Taken(back);
+    /// Accepts the call. Fails if the caller has stopped waiting.
+    pub fn accept(self) -> Result<(Receiver<Req>, Sender<Resp>), RpcError> {
+        let caller_disconnected = || RpcError::new(RpcErrorKind::Unavailable, "caller disconnected");
+        let mut state = self.completion.lock();
+        let DuplexState::Pending(acceptor) = std::mem::replace(&mut *state, DuplexState::Finished) else { return Err(caller_disconnected()) };
+        let (tx, rx) = acceptor.accept(Bytes::new()).ok_or_else(caller_disconnected)?;
+        let (sender, returned_tx) = Sender::with_return_channel(tx);
+        *state = DuplexState::Accepted(returned_tx);
         Ok((Receiver::new(rx), sender))
     }
 }
 
-impl Verdict {
-    fn lock(&self) -> MutexGuard<'_, Stage> {
+impl DuplexCompletion {
+    fn lock(&self) -> MutexGuard<'_, DuplexState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The handler is done: its outcome refuses the call, or ends the answers.
-    pub(crate) async fn conclude(self, outcome: Result<(), Fault>) {
-        let stage = std::mem::replace(&mut *self.lock(), Stage::Over);
-        let tx = match stage {
-            Stage::Asked(acceptor) => match outcome {
-                Err(fault) => return acceptor.reject(fault),
-                // Taken, with nothing to say.
+    /// Rejects the call or ends the response stream, according to the handler's result.
+    pub(crate) async fn finish(self, outcome: Result<(), RpcError>) {
+        let state = std::mem::replace(&mut *self.lock(), DuplexState::Finished);
+        let tx = match state {
+            DuplexState::Pending(acceptor) => match outcome {
+                Err(error) => return acceptor.reject(error),
+                // Success without an explicit accept yields an empty stream.
                 Ok(()) => acceptor.accept(Bytes::new()).map(|(tx, _rx)| tx),
             },
-            // Not there: the handler ended the direction itself, or handed its sender to another task.
-            Stage::Taken(back) => back.await.ok(),
-            Stage::Over => None,
+            // `None` if the handler closed the stream itself.
+            DuplexState::Accepted(returned_tx) => returned_tx.await.ok(),
+            DuplexState::Finished => None,
         };
         match (tx, outcome) {
             (Some(tx), Ok(())) => tx.end(),
-            (Some(tx), Err(fault)) => tx.fail(fault),
+            (Some(tx), Err(error)) => tx.fail(error),
             (None, _) => {}
         }
     }

@@ -1,36 +1,38 @@
-//! An answer stream written like a loop: an async block that sends into an [`Emitter`].
+//! Generator-style response streams.
 //!
-//! Called by handlers of [`crate::Endpoint::serve_stream`]. The block runs only while its stream is read, so a slow
-//! reader slows it; it is dropped with the stream. Bounds: one value between block and reader.
+//! The generator runs only while its stream is polled and buffers one item, which provides
+//! backpressure. Dropping the stream cancels the generator.
 
 use std::pin::Pin;
 
 use futures::Stream;
 use tokio::sync::mpsc;
 
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-/// Where the block of [`emit`] sends its values.
+/// Yields items to the stream created by [`emit`].
 #[derive(Debug, Clone)]
 pub struct Emitter<T> {
     queue: mpsc::Sender<T>,
 }
 
 impl<T> Emitter<T> {
-    /// Sends one value; waits until the reader has taken the one before. Fails when nobody reads any more.
-    pub async fn send(&self, value: T) -> Result<(), Fault> {
-        self.queue.send(value).await.map_err(|_| Fault::new(FaultKind::Unavailable, "nobody reads this any more"))
+    /// Yields a value, waiting until the previous one has been read. Fails if the stream was
+    /// dropped.
+    pub async fn send(&self, value: T) -> Result<(), RpcError> {
+        self.queue.send(value).await.map_err(|_| RpcError::new(RpcErrorKind::Unavailable, "response stream was dropped"))
     }
 }
 
-struct Running<T, F> {
-    block: Option<Pin<Box<F>>>,
+struct GeneratorState<T, F> {
+    generator: Option<Pin<Box<F>>>,
     queue: mpsc::Receiver<T>,
-    failed: Option<Fault>,
+    error: Option<RpcError>,
 }
 
-/// The stream of what `block` sends. It ends when the block returns, with its fault if it returns one.
+/// Creates a stream of the values that `generator` sends. If the generator fails, its error is the
+/// last item.
 ///
 /// ```
 /// use starling_sdk::emit;
@@ -41,28 +43,28 @@ struct Running<T, F> {
 ///     Ok(())
 /// });
 /// ```
-pub fn emit<T, F>(block: impl FnOnce(Emitter<T>) -> F) -> impl Stream<Item = Result<T, Fault>> + Send + 'static
+pub fn emit<T, F>(generator: impl FnOnce(Emitter<T>) -> F) -> impl Stream<Item = Result<T, RpcError>> + Send + 'static
 where
     T: Send + 'static,
-    F: Future<Output = Result<(), Fault>> + Send + 'static,
+    F: Future<Output = Result<(), RpcError>> + Send + 'static,
 {
     let (sender, queue) = mpsc::channel(1);
-    let running = Running { block: Some(Box::pin(block(Emitter { queue: sender }))), queue, failed: None };
-    futures::stream::unfold(running, |mut running| async move {
-        while let Some(block) = running.block.as_mut() {
+    let state = GeneratorState { generator: Some(Box::pin(generator(Emitter { queue: sender }))), queue, error: None };
+    futures::stream::unfold(state, |mut state| async move {
+        while let Some(generator) = state.generator.as_mut() {
             tokio::select! {
                 biased;
-                Some(value) = running.queue.recv() => return Some((Ok(value), running)),
-                outcome = block => {
-                    running.block = None;
-                    running.failed = outcome.err();
+                Some(value) = state.queue.recv() => return Some((Ok(value), state)),
+                outcome = generator => {
+                    state.generator = None;
+                    state.error = outcome.err();
                 }
             }
         }
-        if let Ok(value) = running.queue.try_recv() {
-            return Some((Ok(value), running));
+        if let Ok(value) = state.queue.try_recv() {
+            return Some((Ok(value), state));
         }
-        running.failed.take().map(|fault| (Err(fault), running))
+        state.error.take().map(|error| (Err(error), state))
     })
 }
 
@@ -73,22 +75,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn values_come_in_order_and_the_fault_last() {
-        let fault = Fault::new(FaultKind::Internal, "out of words");
-        let told = fault.clone();
+    async fn yields_values_in_order_then_the_error() {
+        let error = RpcError::new(RpcErrorKind::Internal, "generator failed");
+        let returned_error = error.clone();
         let stream = emit(|out| async move {
             for n in 0..5u8 {
                 out.send(n).await?;
             }
-            Err(told)
+            Err(returned_error)
         });
-        let all: Vec<_> = stream.collect().await;
-        let expected: Vec<_> = (0..5u8).map(Ok).chain([Err(fault)]).collect();
-        assert_eq!(all, expected);
+        let items: Vec<_> = stream.collect().await;
+        let expected: Vec<_> = (0..5u8).map(Ok).chain([Err(error)]).collect();
+        assert_eq!(items, expected);
     }
 
     #[tokio::test]
-    async fn a_block_runs_no_further_than_it_is_read() {
+    async fn generator_advances_only_when_polled() {
         let sent = std::sync::Arc::new(std::sync::atomic::AtomicU32::new(0));
         let count = sent.clone();
         let stream = emit(|out| async move {

@@ -1,8 +1,8 @@
-//! How each shape of handler answers a stream: one value, many values, both ways.
+//! Adapts unary, server-streaming and duplex handlers to raw streams.
 //!
-//! Called by links and local opens through [`Door`]. A unary answer travels in the accept when it is ready within
-//! [`ANSWER_IN_ACCEPT`]; a later one is a frame, so that a slow handler is not bound by the opener's wait for a verdict
-//! and is dropped when its asker leaves. Bounds: the gate's.
+//! A unary response that is ready within [`INLINE_RESPONSE_TIMEOUT`] is sent in the accept frame.
+//! Otherwise the stream is accepted first, so that a slow handler outlasts the accept timeout and
+//! can be canceled by the caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,224 +23,223 @@ use tokio::time::timeout_at;
 use crate::context::CallInfo;
 use crate::codec::decode_request;
 use crate::codec::encode_reply;
-use crate::server::admission::Gate;
-use crate::server::admission::Pass;
-use crate::server::duplex::Opening;
+use crate::server::admission::ConcurrencyLimiter;
+use crate::server::admission::RequestPermit;
+use crate::server::duplex::IncomingDuplex;
 use starling_cluster::transport::stream::Acceptor;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
-use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
+use starling_cluster::transport::stream::IncomingStream;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_cluster::transport::stream::StreamTx;
 
-/// A handler that takes longer is accepted without an answer yet.
-const ANSWER_IN_ACCEPT: Duration = Duration::from_secs(1);
+const INLINE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a stream brings once it is inside.
-pub(crate) struct Asked {
+/// An incoming stream that has passed admission control.
+pub(crate) struct AdmittedRequest {
     pub(crate) peer: NodeId,
     pub(crate) body: Bytes,
     pub(crate) acceptor: Acceptor,
-    /// When its asker stops waiting.
+    /// Deadline for the whole call.
     pub(crate) deadline: Option<Instant>,
-    /// When it stops waiting for a yes or no.
-    pub(crate) verdict: Option<Instant>,
+    /// Deadline for accepting or rejecting the stream.
+    pub(crate) accept_deadline: Option<Instant>,
 }
 
-pub(crate) type Run = dyn Fn(Asked) -> BoxFuture<'static, ()> + Send + Sync;
+pub(crate) type HandlerFn = dyn Fn(AdmittedRequest) -> BoxFuture<'static, ()> + Send + Sync;
 
-/// An endpoint: its gate, that of its node, and one shape of handler.
+/// Applies admission control and sets the call context around a handler.
 #[derive(Clone)]
-pub(crate) struct Door {
-    pub(crate) gate: Arc<Gate>,
-    pub(crate) node: Arc<Gate>,
-    pub(crate) home: NodeId,
-    pub(crate) run: Arc<Run>,
+pub(crate) struct EndpointHandler {
+    pub(crate) endpoint_limiter: Arc<ConcurrencyLimiter>,
+    pub(crate) node_limiter: Arc<ConcurrencyLimiter>,
+    pub(crate) local_node: NodeId,
+    pub(crate) handler: Arc<HandlerFn>,
 }
 
-/// One request inside of an endpoint and of its node.
-struct Inside {
-    _passes: (Pass, Pass),
+/// Holds a request's node and endpoint permits.
+struct AdmissionGuard {
+    _permits: (RequestPermit, RequestPermit),
     gauge: Gauge,
 }
 
-impl Drop for Inside {
+impl Drop for AdmissionGuard {
     fn drop(&mut self) {
         self.gauge.decrement(1.0);
     }
 }
 
-impl Door {
-    fn enter(&self, peer: &NodeId) -> Result<Inside, Fault> {
-        // A node that leaves goes on asking itself: what runs may need that to finish.
-        let passes = (self.node.enter_from(*peer == self.home)?, self.gate.enter()?);
-        let gauge = metrics::gauge!(Metric::ProgramInFlight.name());
+impl EndpointHandler {
+    fn admit(&self, peer: &NodeId) -> Result<AdmissionGuard, RpcError> {
+        // Admit local calls during a drain, because in-flight requests may depend on them.
+        let permits = (self.node_limiter.try_acquire_with(*peer == self.local_node)?, self.endpoint_limiter.try_acquire()?);
+        let gauge = metrics::gauge!(Metric::SdkRequestsInFlight.name());
         gauge.increment(1.0);
-        Ok(Inside { _passes: passes, gauge })
+        Ok(AdmissionGuard { _permits: permits, gauge })
     }
 }
 
-impl StreamHandler for Door {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
-        let Incoming { peer, context, body, acceptor } = incoming;
-        let inside = match self.enter(&peer) {
-            Ok(inside) => inside,
-            Err(fault) => {
-                acceptor.reject(fault);
+impl StreamHandler for EndpointHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        let IncomingStream { peer, context, body, acceptor } = incoming;
+        let guard = match self.admit(&peer) {
+            Ok(guard) => guard,
+            Err(error) => {
+                acceptor.reject(error);
                 return std::future::ready(()).boxed();
             }
         };
-        let verdict = Instant::now().checked_add(context.answer_within());
+        let accept_deadline = Instant::now().checked_add(context.open_timeout());
         let call = CallInfo::new(peer.clone(), context);
-        let answer = (self.run)(Asked { peer, body, acceptor, deadline: call.deadline(), verdict });
+        let response = (self.handler)(AdmittedRequest { peer, body, acceptor, deadline: call.deadline(), accept_deadline });
         call.scope(async move {
-            answer.await;
-            drop(inside);
+            response.await;
+            drop(guard);
         })
         .boxed()
     }
 }
 
-/// One value in, one value out.
-pub(crate) fn unary<Req, Resp, F, Fut>(handler: F) -> Arc<Run>
+/// Adapts a unary handler.
+pub(crate) fn unary<Req, Resp, F, Fut>(handler: F) -> Arc<HandlerFn>
 where
     Req: DeserializeOwned + Send + 'static,
     Resp: Serialize + Send + 'static,
     F: Fn(Req) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<Resp, Fault>> + Send + 'static,
+    Fut: Future<Output = Result<Resp, RpcError>> + Send + 'static,
 {
     let handler = Arc::new(handler);
-    Arc::new(move |asked: Asked| {
+    Arc::new(move |admitted: AdmittedRequest| {
         let handler = handler.clone();
-        let Asked { body, acceptor, deadline, .. } = asked;
-        let work = async move {
-            let answer = handler(decode_request(&body)?).await?;
-            encode_reply(&answer)
+        let AdmittedRequest { body, acceptor, deadline, .. } = admitted;
+        let future = async move {
+            let response = handler(decode_request(&body)?).await?;
+            encode_reply(&response)
         };
-        answer_one(work.boxed(), acceptor, deadline).boxed()
+        respond_unary(future.boxed(), acceptor, deadline).boxed()
     })
 }
 
-async fn answer_one(mut work: BoxFuture<'static, Result<Bytes, Fault>>, acceptor: Acceptor, deadline: Option<Instant>) {
-    match tokio::time::timeout(ANSWER_IN_ACCEPT, &mut work).await {
+async fn respond_unary(mut future: BoxFuture<'static, Result<Bytes, RpcError>>, acceptor: Acceptor, deadline: Option<Instant>) {
+    match tokio::time::timeout(INLINE_RESPONSE_TIMEOUT, &mut future).await {
         Ok(Ok(reply)) => {
             if let Some((tx, _rx)) = acceptor.accept(reply) {
                 tx.end();
             }
         }
-        Ok(Err(fault)) => acceptor.reject(fault),
+        Ok(Err(error)) => acceptor.reject(error),
         Err(_) => {
-            // None: the asker has left, and the work is dropped with this future.
+            // If the caller has disconnected, returning cancels the handler.
             let Some((tx, _rx)) = acceptor.accept(Bytes::new()) else { return };
             let outcome = tokio::select! {
-                outcome = work => outcome,
+                outcome = future => outcome,
                 _reason = tx.cancelled() => return,
-                () = at(deadline) => Err(too_late()),
+                () = wait_for_deadline(deadline) => Err(deadline_exceeded()),
             };
-            conclude(tx, outcome).await;
+            send_response(tx, outcome).await;
         }
     }
 }
 
-async fn conclude(tx: StreamTx, outcome: Result<Bytes, Fault>) {
+async fn send_response(tx: StreamTx, outcome: Result<Bytes, RpcError>) {
     match outcome {
         Ok(reply) => match tx.send(reply).await {
             Ok(()) => tx.end(),
-            Err(error) => tracing::debug!(%error, "an answer was not delivered"),
+            Err(error) => tracing::debug!(%error, "failed to send response"),
         },
-        Err(fault) => tx.fail(fault),
+        Err(error) => tx.fail(error),
     }
 }
 
-fn too_late() -> Fault {
-    Fault::new(FaultKind::DeadlineExceeded, "the answer took too long")
+fn deadline_exceeded() -> RpcError {
+    RpcError::new(RpcErrorKind::DeadlineExceeded, "handler exceeded the deadline")
 }
 
-/// Drops the work when the time is over: nobody waits for it any more.
-async fn within<T>(limit: Option<Instant>, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-    match limit {
-        Some(at) => timeout_at(at, work).await.unwrap_or_else(|_| Err(too_late())),
-        None => work.await,
-    }
-}
-
-async fn at(deadline: Option<Instant>) {
+async fn with_deadline<T>(deadline: Option<Instant>, future: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
     match deadline {
-        Some(at) => tokio::time::sleep_until(at).await,
+        Some(deadline) => timeout_at(deadline, future).await.unwrap_or_else(|_| Err(deadline_exceeded())),
+        None => future.await,
+    }
+}
+
+async fn wait_for_deadline(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
-/// One value in, many out. The future decides whether the request is taken, before any data flows.
-pub(crate) fn streaming<Req, Resp, F, Fut, S>(handler: F) -> Arc<Run>
+/// Adapts a server-streaming handler, whose future accepts or rejects the request.
+pub(crate) fn streaming<Req, Resp, F, Fut, S>(handler: F) -> Arc<HandlerFn>
 where
     Req: DeserializeOwned + Send + 'static,
     Resp: Serialize + Send + 'static,
     F: Fn(Req) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<S, Fault>> + Send + 'static,
-    S: Stream<Item = Result<Resp, Fault>> + Send + 'static,
+    Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
+    S: Stream<Item = Result<Resp, RpcError>> + Send + 'static,
 {
     let handler = Arc::new(handler);
-    Arc::new(move |asked: Asked| {
+    Arc::new(move |admitted: AdmittedRequest| {
         let handler = handler.clone();
         async move {
-            let answers = match decode_request(&asked.body) {
-                Ok(request) => within(asked.verdict, handler(request)).await,
-                Err(fault) => Err(fault),
+            let responses = match decode_request(&admitted.body) {
+                Ok(request) => with_deadline(admitted.accept_deadline, handler(request)).await,
+                Err(error) => Err(error),
             };
-            match answers {
-                Ok(answers) => {
-                    let Some((tx, _rx)) = asked.acceptor.accept(Bytes::new()) else { return };
-                    forward(Box::pin(answers), tx).await;
+            match responses {
+                Ok(responses) => {
+                    let Some((tx, _rx)) = admitted.acceptor.accept(Bytes::new()) else { return };
+                    forward_responses(Box::pin(responses), tx).await;
                 }
-                Err(fault) => asked.acceptor.reject(fault),
+                Err(error) => admitted.acceptor.reject(error),
             }
         }
         .boxed()
     })
 }
 
-async fn forward<Resp: Serialize>(mut answers: impl Stream<Item = Result<Resp, Fault>> + Unpin, tx: StreamTx) {
+async fn forward_responses<Resp: Serialize>(mut responses: impl Stream<Item = Result<Resp, RpcError>> + Unpin, tx: StreamTx) {
     loop {
         let next = tokio::select! {
             biased;
             _reason = tx.cancelled() => return,
-            next = answers.next() => next,
+            next = responses.next() => next,
         };
         let outcome = match next {
             None => return tx.end(),
             Some(Ok(value)) => encode_reply(&value),
-            Some(Err(fault)) => Err(fault),
+            Some(Err(error)) => Err(error),
         };
         match outcome {
             Ok(frame) => match tx.send(frame).await {
                 Ok(()) => {}
-                // The other side has left, or the time is over: it knows.
+                // Report only this error. The caller already knows about cancellations and
+                // timeouts.
                 Err(error @ starling_cluster::transport::stream::StreamError::TooLarge { .. }) => {
-                    return tx.fail(Fault::new(FaultKind::Internal, error.to_string()));
+                    return tx.fail(RpcError::new(RpcErrorKind::Internal, error.to_string()));
                 }
                 Err(_) => return,
             },
-            Err(fault) => return tx.fail(fault),
+            Err(error) => return tx.fail(error),
         }
     }
 }
 
-/// Both ways. The handler's return refuses the call, or ends the answers: cleanly, or with its fault.
-pub(crate) fn duplex<Req, Resp, F, Fut>(handler: F) -> Arc<Run>
+/// Adapts a bidirectional handler, whose result rejects the call or ends the response stream.
+pub(crate) fn duplex<Req, Resp, F, Fut>(handler: F) -> Arc<HandlerFn>
 where
     Req: DeserializeOwned + Send + 'static,
     Resp: Serialize + Send + 'static,
-    F: Fn(Opening<Req, Resp>) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<(), Fault>> + Send + 'static,
+    F: Fn(IncomingDuplex<Req, Resp>) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<(), RpcError>> + Send + 'static,
 {
     let handler = Arc::new(handler);
-    Arc::new(move |asked: Asked| {
+    Arc::new(move |admitted: AdmittedRequest| {
         let handler = handler.clone();
         async move {
-            let (opening, verdict) = Opening::new(asked.acceptor);
-            let outcome = within(asked.deadline, handler(opening)).await;
-            verdict.conclude(outcome).await;
+            let (incoming, completion) = IncomingDuplex::new(admitted.acceptor);
+            let outcome = with_deadline(admitted.deadline, handler(incoming)).await;
+            completion.finish(outcome).await;
         }
         .boxed()
     })

@@ -1,7 +1,4 @@
-//! Serving an endpoint: registration as an instance, its lifecycle, and the guard that takes it back.
-//!
-//! Called through [`crate::Endpoint`]. The instance is in the directory while the guard lives. Bounds:
-//! [`crate::endpoint::IN_FLIGHT_MAX`] requests at a time unless set otherwise.
+//! Registers served endpoints in the directory and manages their lifecycle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,8 +7,8 @@ use starling_ids::EndpointName;
 use starling_ids::NameError;
 use thiserror::Error;
 
-use crate::server::admission::Gate;
-use crate::server::handlers::Run;
+use crate::server::admission::ConcurrencyLimiter;
+use crate::server::handlers::HandlerFn;
 use crate::discovery::instances::InstanceId;
 use starling_cluster::discovery::Instance;
 use starling_cluster::discovery::InstanceKind;
@@ -20,83 +17,86 @@ use starling_cluster::discovery::PublishError;
 use starling_cluster::mesh::Mesh;
 use crate::server::drain::DrainState;
 
-/// Why an endpoint is not served.
+/// Error returned when registering an endpoint or joining a group fails.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ServeError {
-    /// This node serves it already.
-    #[error("this node serves {0} already")]
-    Taken(EndpointName),
-    /// The name cannot be one.
+    /// This node already serves the endpoint.
+    #[error("endpoint {0} is already registered on this node")]
+    AlreadyRegistered(EndpointName),
+    /// The name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
     /// The node is leaving the cluster.
     #[error("this node is leaving the cluster")]
     Leaving,
-    /// The node's record cannot take it.
+    /// The node's directory record could not be updated.
     #[error(transparent)]
-    Record(#[from] PublishError),
+    Publish(#[from] PublishError),
 }
 
-/// An endpoint that is served. Dropping it unregisters the endpoint; requests under way go on.
+/// Guard for a served endpoint. Dropping it unregisters the endpoint, but lets in-flight requests
+/// finish.
 #[derive(Debug)]
 #[must_use = "dropping it unregisters the endpoint"]
 pub struct ServedEndpoint {
     mesh: Mesh,
     name: EndpointName,
-    gate: Arc<Gate>,
-    registered: bool,
+    limiter: Arc<ConcurrencyLimiter>,
+    unregister_on_drop: bool,
 }
 
 impl ServedEndpoint {
-    /// Claims `name` on this node and starts handling its requests with `run`.
-    pub(crate) fn register(mesh: &Mesh, name: &EndpointName, in_flight_max: usize, run: Arc<Run>) -> Result<Self, ServeError> {
-        let drain = DrainState::of(mesh);
-        drain.check_staying().map_err(|_| ServeError::Leaving)?;
-        let gate = Gate::new(in_flight_max);
-        if !mesh.endpoints().claim(name.clone(), Arc::new(drain.door(mesh, gate.clone(), run))) {
-            return Err(ServeError::Taken(name.clone()));
+    /// Claims `name` on this node and starts dispatching its requests to `handler`.
+    pub(crate) fn register(mesh: &Mesh, name: &EndpointName, max_in_flight: usize, handler: Arc<HandlerFn>) -> Result<Self, ServeError> {
+        let drain = DrainState::from_mesh(mesh);
+        drain.ensure_not_draining().map_err(|_| ServeError::Leaving)?;
+        let limiter = ConcurrencyLimiter::new(max_in_flight);
+        if !mesh.endpoints().try_serve(name.clone(), Arc::new(drain.endpoint_handler(mesh, limiter.clone(), handler))) {
+            return Err(ServeError::AlreadyRegistered(name.clone()));
         }
-        Ok(Self { mesh: mesh.clone(), name: name.clone(), gate, registered: true })
+        Ok(Self { mesh: mesh.clone(), name: name.clone(), limiter, unregister_on_drop: true })
     }
 
-    /// Which instance this is.
+    /// Returns the instance's ID, for use with [`crate::Client::direct`].
     #[must_use]
     pub fn id(&self) -> InstanceId {
         let (node, incarnation) = (self.mesh.node().clone(), self.mesh.incarnation());
         InstanceId { endpoint: self.name.clone(), node, incarnation }
     }
 
-    /// Requests under way.
+    /// Returns the number of requests being handled.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        self.gate.inside()
+        self.limiter.in_flight()
     }
 
-    /// Tells the cluster where in its life the instance is. Only [`Lifecycle::Serving`] is called.
+    /// Publishes the lifecycle state. Clients select only [`Lifecycle::Serving`] instances.
     pub fn set_lifecycle(&self, lifecycle: Lifecycle) -> Result<(), PublishError> {
-        self.change(|instance| instance.lifecycle = lifecycle)
+        self.update(|instance| instance.lifecycle = lifecycle)
     }
 
     /// Sets a label that callers and pickers see.
     pub fn set_label(&self, key: impl Into<String>, value: impl Into<String>) -> Result<(), PublishError> {
-        self.change(|instance| {
+        self.update(|instance| {
             instance.labels.insert(key.into(), value.into());
         })
     }
 
-    /// Takes nothing new, waits for what is under way, then unregisters. Bound it with a timeout: dropping the wait
-    /// unregisters at once.
+    /// Rejects new requests, waits for in-flight ones, then unregisters the endpoint.
+    ///
+    /// The wait is unbounded. Dropping the future, for example on a timeout, unregisters
+    /// immediately.
     pub async fn drain(self) {
-        self.gate.close();
+        self.limiter.close();
         if let Err(error) = self.set_lifecycle(Lifecycle::Draining) {
-            tracing::debug!(%error, "the drain was not announced; askers are refused one by one");
+            tracing::debug!(%error, "failed to publish draining state; new requests are still rejected");
         }
-        self.gate.empty().await;
+        self.limiter.wait_idle().await;
     }
 
-    /// Serves for the life of the node, without a guard.
+    /// Keeps serving until the node shuts down.
     pub fn detach(mut self) {
-        self.registered = false;
+        self.unregister_on_drop = false;
     }
 
     pub(crate) fn publish(&self, labels: BTreeMap<String, String>) -> Result<(), PublishError> {
@@ -107,33 +107,33 @@ impl ServedEndpoint {
         })
     }
 
-    fn change(&self, change: impl FnOnce(&mut Instance)) -> Result<(), PublishError> {
-        change_instance(&self.mesh, &self.name, change)
+    fn update(&self, update: impl FnOnce(&mut Instance)) -> Result<(), PublishError> {
+        update_instance(&self.mesh, &self.name, update)
     }
 }
 
 /// Changes this node's instance of an endpoint, if there is one.
-pub(crate) fn change_instance(
+pub(crate) fn update_instance(
     mesh: &Mesh,
     endpoint: &EndpointName,
-    change: impl FnOnce(&mut Instance),
+    update: impl FnOnce(&mut Instance),
 ) -> Result<(), PublishError> {
     mesh.publish(|record| {
         if let Some(instance) = record.instances.iter_mut().find(|instance| instance.endpoint == *endpoint) {
-            change(instance);
+            update(instance);
         }
     })
 }
 
 impl Drop for ServedEndpoint {
     fn drop(&mut self) {
-        if !self.registered {
+        if !self.unregister_on_drop {
             return;
         }
-        // Out of the directory first: an asker that comes after it is told where else to go by its own view.
-        let told = self.mesh.publish(|record| record.instances.retain(|instance| instance.endpoint != self.name));
-        if let Err(error) = told {
-            tracing::debug!(%error, "an instance was not unregistered");
+        // Unpublish before removing the handler, so that new calls are routed elsewhere.
+        let result = self.mesh.publish(|record| record.instances.retain(|instance| instance.endpoint != self.name));
+        if let Err(error) = result {
+            tracing::debug!(%error, "failed to unregister instance");
         }
         self.mesh.endpoints().remove(&self.name);
     }

@@ -1,4 +1,4 @@
-//! The shapes of a call, near and far.
+//! Tests for unary, streaming and duplex calls, both local and remote.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -14,7 +14,7 @@ use starling_cluster::supervision::child;
 fn serve_echo(mesh: &Mesh) -> ServedEndpoint {
     let echo = endpoint::<String, String>(mesh, "echo").serve(|text: String| async move {
         if text.is_empty() {
-            return Err(Fault::new(FaultKind::Invalid, "say something"));
+            return Err(RpcError::new(RpcErrorKind::Invalid, "empty request"));
         }
         Ok(text)
     });
@@ -22,18 +22,18 @@ fn serve_echo(mesh: &Mesh) -> ServedEndpoint {
 }
 
 fn serve_count(mesh: &Mesh) -> ServedEndpoint {
-    let count = endpoint::<u32, u32>(mesh, "count").serve_stream(|upto: u32| async move {
-        if upto > 1_000 {
-            return Err(Fault::new(FaultKind::Invalid, "too far"));
+    let served = endpoint::<u32, u32>(mesh, "count").serve_stream(|count: u32| async move {
+        if count > 1_000 {
+            return Err(RpcError::new(RpcErrorKind::Invalid, "count too large"));
         }
         Ok(emit(move |out| async move {
-            for n in 0..upto {
+            for n in 0..count {
                 out.send(n).await?;
             }
-            if upto == 13 { Err(Fault::new(FaultKind::Internal, "unlucky")) } else { Ok(()) }
+            if count == 13 { Err(RpcError::new(RpcErrorKind::Internal, "injected failure")) } else { Ok(()) }
         }))
     });
-    count.unwrap()
+    served.unwrap()
 }
 
 fn serve_sum(mesh: &Mesh) -> ServedEndpoint {
@@ -49,234 +49,233 @@ fn serve_sum(mesh: &Mesh) -> ServedEndpoint {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_unary_call_is_the_same_near_and_far() {
-    let nodes = Nodes::new(2).await;
-    let _echo = serve_echo(nodes.b());
-    let echo: Endpoint<String, String> = endpoint(nodes.b(), "echo");
-    assert_eq!(echo.client().unary(&"at once".to_owned()).await.unwrap(), "at once", "a node knows its own at once");
-    assert_eq!(echo.serve(|text| async move { Ok(text) }).unwrap_err(), ServeError::Taken(echo.name().clone()));
-    for mesh in &nodes.all {
+async fn unary_call_works_locally_and_remotely() {
+    let cluster = TestCluster::new(2).await;
+    let _echo = serve_echo(cluster.b());
+    let echo: Endpoint<String, String> = endpoint(cluster.b(), "echo");
+    assert_eq!(echo.client().unary(&"at once".to_owned()).await.unwrap(), "at once", "local endpoints are callable immediately");
+    assert_eq!(echo.serve(|text| async move { Ok(text) }).unwrap_err(), ServeError::AlreadyRegistered(echo.name().clone()));
+    for mesh in &cluster.nodes {
         let client = endpoint::<String, String>(mesh, "echo").client();
-        ready(&client, 1).await;
+        wait_for_instances(&client, 1).await;
         assert_eq!(client.unary(&"hello".to_owned()).await.unwrap(), "hello");
-        let refused = client.unary(&String::new()).await.unwrap_err();
-        assert_eq!(refused.fault().unwrap().message, "say something");
-        assert_eq!(refused.advice(), Advice::GiveUp);
+        let rejection = client.unary(&String::new()).await.unwrap_err();
+        assert_eq!(rejection.rpc_error().unwrap().message, "empty request");
+        assert_eq!(rejection.advice(), RetryAdvice::GiveUp);
     }
-    nodes.leave().await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_of_answers_is_the_same_near_and_far() {
-    let nodes = Nodes::new(2).await;
-    let _count = serve_count(nodes.b());
-    for mesh in &nodes.all {
+async fn streaming_call_works_locally_and_remotely() {
+    let cluster = TestCluster::new(2).await;
+    let _count = serve_count(cluster.b());
+    for mesh in &cluster.nodes {
         let client = endpoint::<u32, u32>(mesh, "count").client();
-        ready(&client, 1).await;
-        let answers = client.stream(&500).await.unwrap().all().await.unwrap();
-        assert_eq!(answers, (0..500).collect::<Vec<_>>());
+        wait_for_instances(&client, 1).await;
+        let responses = client.stream(&500).await.unwrap().collect_all().await.unwrap();
+        assert_eq!(responses, (0..500).collect::<Vec<_>>());
         assert!(matches!(
             client.stream(&2_000).await.unwrap_err(),
-            CallError::Request(RequestFault::Rejected(fault)) if fault.kind == FaultKind::Invalid
+            CallError::Request(RequestError::Rejected(error)) if error.kind == RpcErrorKind::Invalid
         ));
-        let unlucky: Vec<_> = client.stream(&13).await.unwrap().collect::<Vec<_>>().await;
-        assert_eq!(unlucky.len(), 14);
-        assert!(matches!(unlucky.last(), Some(Err(CallError::Request(RequestFault::Failed(_))))));
+        let items: Vec<_> = client.stream(&13).await.unwrap().collect::<Vec<_>>().await;
+        assert_eq!(items.len(), 14);
+        assert!(matches!(items.last(), Some(Err(CallError::Request(RequestError::Failed(_))))));
         assert!(client.unary(&5).await.unwrap_err().to_string().contains("more than one value"));
         assert_eq!(client.unary(&1).await.unwrap(), 0);
     }
-    nodes.leave().await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_both_ways_is_the_same_near_and_far() {
-    let nodes = Nodes::new(2).await;
-    let _sum = serve_sum(nodes.b());
-    for mesh in &nodes.all {
+async fn duplex_call_works_locally_and_remotely() {
+    let cluster = TestCluster::new(2).await;
+    let _sum = serve_sum(cluster.b());
+    for mesh in &cluster.nodes {
         let client = endpoint::<i64, i64>(mesh, "sum").client();
-        ready(&client, 1).await;
+        wait_for_instances(&client, 1).await;
         let mut call = client.duplex().await.unwrap();
         for (number, sum) in [(1, 1), (2, 3), (-5, -2)] {
             call.send(&number).await.unwrap();
             assert_eq!(call.next().await.unwrap().unwrap(), sum);
         }
         call.send(&10).await.unwrap();
-        assert_eq!(call.end().all().await.unwrap(), [8]);
+        assert_eq!(call.end().collect_all().await.unwrap(), [8]);
     }
-    nodes.leave().await;
+    cluster.leave().await;
 }
 
-/// Serves `door`: takes calls of the tenant `friend`, refuses others as `kind`.
-fn serve_door(mesh: &Mesh, kind: FaultKind) -> ServedEndpoint {
+/// Accepts calls from the tenant `friend` and rejects all others with `kind`.
+fn serve_restricted(mesh: &Mesh, kind: RpcErrorKind) -> ServedEndpoint {
     let node = mesh.node().to_string();
-    let handler = move |opening: Opening<String, String>| {
+    let handler = move |incoming: IncomingDuplex<String, String>| {
         let node = node.clone();
         async move {
             let call = current_call().unwrap();
             if call.context.tenant != "friend" {
-                return Err(Fault::new(kind, format!("{node} does not know you")).retry_after_ms(7));
+                return Err(RpcError::new(kind, format!("{node}: unknown tenant")).retry_after_ms(7));
             }
-            let (mut words, heard) = opening.accept()?;
-            while let Some(word) = words.next().await {
-                heard.send(&format!("{node} heard {}", word?)).await?;
+            let (mut requests, responses) = incoming.accept()?;
+            while let Some(request) = requests.next().await {
+                responses.send(&format!("{node} received {}", request?)).await?;
             }
             Ok(())
         }
     };
-    endpoint::<String, String>(mesh, "door").serve_opening(handler).unwrap()
+    endpoint::<String, String>(mesh, "restricted").serve_incoming(handler).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_both_ways_is_refused_with_a_reason_before_any_data() {
-    let nodes = Nodes::new(2).await;
-    let _door = serve_door(nodes.b(), FaultKind::Invalid);
-    for mesh in &nodes.all {
-        let client = endpoint::<String, String>(mesh, "door").client();
-        ready(&client, 1).await;
-        let refused = client.duplex().await.unwrap_err();
-        assert_eq!(refused.advice(), Advice::GiveUp);
-        let CallError::Request(RequestFault::Rejected(fault)) = refused else { panic!("{refused}") };
-        assert_eq!((fault.message.as_str(), fault.retry_after_ms), ("b does not know you", Some(7)));
+async fn duplex_call_can_be_rejected_before_accept() {
+    let cluster = TestCluster::new(2).await;
+    let _served = serve_restricted(cluster.b(), RpcErrorKind::Invalid);
+    for mesh in &cluster.nodes {
+        let client = endpoint::<String, String>(mesh, "restricted").client();
+        wait_for_instances(&client, 1).await;
+        let rejection = client.duplex().await.unwrap_err();
+        assert_eq!(rejection.advice(), RetryAdvice::GiveUp);
+        let CallError::Request(RequestError::Rejected(error)) = rejection else { panic!("{rejection}") };
+        assert_eq!((error.message.as_str(), error.retry_after_ms), ("b: unknown tenant", Some(7)));
         let mut call = client.context(|context| context.tenant = "friend".into()).duplex().await.unwrap();
         call.send(&"hi".to_owned()).await.unwrap();
-        assert_eq!(call.next().await.unwrap().unwrap(), "b heard hi");
-        assert_eq!(call.end().all().await.unwrap(), Vec::<String>::new());
+        assert_eq!(call.next().await.unwrap().unwrap(), "b received hi");
+        assert_eq!(call.end().collect_all().await.unwrap(), Vec::<String>::new());
     }
-    nodes.leave().await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_call_both_ways_is_taken_by_another_instance() {
-    let nodes = Nodes::new(2).await;
-    let _full = serve_door(nodes.b(), FaultKind::Overloaded);
-    let handler = |opening: Opening<String, String>| async move {
-        let (_words, heard) = opening.accept()?;
+async fn rejected_duplex_call_is_retried_on_another_instance() {
+    let cluster = TestCluster::new(2).await;
+    let _overloaded = serve_restricted(cluster.b(), RpcErrorKind::Overloaded);
+    let handler = |incoming: IncomingDuplex<String, String>| async move {
+        let (_requests, responses) = incoming.accept()?;
         let attempt = current_call().unwrap().context.attempt;
-        heard.send(&format!("a, attempt {attempt}")).await?;
+        responses.send(&format!("a, attempt {attempt}")).await?;
         Ok(())
     };
-    let _free = endpoint::<String, String>(nodes.a(), "door").serve_opening(handler).unwrap();
-    let client = endpoint::<String, String>(nodes.a(), "door").client();
-    ready(&client, 2).await;
-    let mut heard = Vec::new();
+    let _available = endpoint::<String, String>(cluster.a(), "restricted").serve_incoming(handler).unwrap();
+    let client = endpoint::<String, String>(cluster.a(), "restricted").client();
+    wait_for_instances(&client, 2).await;
+    let mut responses = Vec::new();
     for _ in 0..4 {
-        heard.extend(client.duplex().await.unwrap().end().all().await.unwrap());
+        responses.extend(client.duplex().await.unwrap().end().collect_all().await.unwrap());
     }
-    heard.sort();
-    assert_eq!(heard, ["a, attempt 0", "a, attempt 0", "a, attempt 1", "a, attempt 1"]);
-    nodes.leave().await;
+    responses.sort();
+    assert_eq!(responses, ["a, attempt 0", "a, attempt 0", "a, attempt 1", "a, attempt 1"]);
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handler_never_outlives_its_askers_patience() {
-    let nodes = Nodes::new(2).await;
-    let held = Arc::new(());
-    let holds = held.clone();
-    let _never = endpoint::<u32, u32>(nodes.b(), "never").serve_duplex(move |_numbers, _answers: Sender<u32>| {
-        let held = holds.clone();
+async fn handlers_are_dropped_at_the_deadline() {
+    let cluster = TestCluster::new(2).await;
+    let token = Arc::new(());
+    let handler_token = token.clone();
+    let _never = endpoint::<u32, u32>(cluster.b(), "never").serve_duplex(move |_numbers, _responses: Sender<u32>| {
+        let token = handler_token.clone();
         async move {
             std::future::pending::<()>().await;
-            drop(held);
+            drop(token);
             Ok(())
         }
     });
-    let holds = held.clone();
-    let undecided = endpoint::<u32, u32>(nodes.b(), "undecided").serve_stream(move |_: u32| {
-        let held = holds.clone();
+    let handler_token = token.clone();
+    let undecided = endpoint::<u32, u32>(cluster.b(), "undecided").serve_stream(move |_: u32| {
+        let token = handler_token.clone();
         async move {
             std::future::pending::<()>().await;
-            drop(held);
+            drop(token);
             Ok(futures::stream::empty())
         }
     });
     let _undecided = undecided.unwrap();
-    let limit = Duration::from_secs(2);
-    let client = endpoint::<u32, u32>(nodes.a(), "never").client().deadline(limit);
-    ready(&client, 1).await;
+    let timeout = Duration::from_secs(2);
+    let client = endpoint::<u32, u32>(cluster.a(), "never").client().deadline(timeout);
+    wait_for_instances(&client, 1).await;
     let mut call = client.duplex().await.unwrap();
-    assert_eq!(call.next().await, Some(Err(CallError::Request(RequestFault::Deadline))));
-    let client = endpoint::<u32, u32>(nodes.a(), "undecided").client().deadline(limit);
-    ready(&client, 1).await;
-    assert_eq!(client.stream(&1).await.unwrap_err(), CallError::Request(RequestFault::Deadline));
-    until("both handlers are dropped", || Arc::strong_count(&held) == 3).await;
-    nodes.leave().await;
+    assert_eq!(call.next().await, Some(Err(CallError::Request(RequestError::Deadline))));
+    let client = endpoint::<u32, u32>(cluster.a(), "undecided").client().deadline(timeout);
+    wait_for_instances(&client, 1).await;
+    assert_eq!(client.stream(&1).await.unwrap_err(), CallError::Request(RequestError::Deadline));
+    wait_until("both handlers are dropped", || Arc::strong_count(&token) == 3).await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_handler_is_bound_by_its_asker_alone() {
-    let nodes = Nodes::new(2).await;
-    let held = Arc::new(());
-    let holds = held.clone();
-    let slow: Endpoint<u64, u64> = endpoint(nodes.b(), "slow");
+async fn slow_unary_handler_runs_until_the_deadline() {
+    let cluster = TestCluster::new(2).await;
+    let token = Arc::new(());
+    let handler_token = token.clone();
+    let slow: Endpoint<u64, u64> = endpoint(cluster.b(), "slow");
     let _served = slow
         .serve(move |ms: u64| {
-            let held = holds.clone();
+            let token = handler_token.clone();
             async move {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
-                drop(held);
+                drop(token);
                 Ok(ms)
             }
         })
         .unwrap();
-    let client = endpoint::<u64, u64>(nodes.a(), "slow").client();
-    ready(&client, 1).await;
-    // Longer than the wait for an answer inside the accept.
+    let client = endpoint::<u64, u64>(cluster.a(), "slow").client();
+    wait_for_instances(&client, 1).await;
+    // Exceeds `INLINE_RESPONSE_TIMEOUT`.
     assert_eq!(client.unary(&1_300).await.unwrap(), 1_300);
-    let late = client.clone().deadline(Duration::from_millis(1_500)).unary(&600_000).await.unwrap_err();
-    assert_eq!(late, CallError::Request(RequestFault::Deadline));
-    // The handler is dropped when its asker has left.
-    until("the handler ends", || Arc::strong_count(&held) == 2).await;
-    nodes.leave().await;
+    let error = client.clone().deadline(Duration::from_millis(1_500)).unary(&600_000).await.unwrap_err();
+    assert_eq!(error, CallError::Request(RequestError::Deadline));
+    wait_until("handler is dropped", || Arc::strong_count(&token) == 2).await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mistyped_name_is_answered_with_those_that_exist() {
-    let nodes = Nodes::new(2).await;
-    let _echo = serve_echo(nodes.b());
-    ready(&endpoint::<String, String>(nodes.a(), "echo").client(), 1).await;
-    let told = |name: &str| {
-        let client = endpoint::<String, String>(nodes.a(), name).client();
+async fn unknown_name_errors_suggest_alternatives() {
+    let cluster = TestCluster::new(2).await;
+    let _echo = serve_echo(cluster.b());
+    wait_for_instances(&endpoint::<String, String>(cluster.a(), "echo").client(), 1).await;
+    let call_error = |name: &str| {
+        let client = endpoint::<String, String>(cluster.a(), name).client();
         async move { client.unary(&"x".to_owned()).await.unwrap_err() }
     };
-    let typo = told("ecko").await;
-    assert_eq!(typo.to_string(), "no instance of test/t/ecko is known; did you mean \"test/t/echo\"?");
-    assert!(matches!(typo, CallError::Directory(DirectoryFault::Unknown { .. })));
-    assert!(told("nothing-alike").await.to_string().ends_with("is known; there is \"test/t/echo\""));
+    let typo = call_error("ecko").await;
+    assert_eq!(typo.to_string(), "no instances found for endpoint test/t/ecko; did you mean \"test/t/echo\"?");
+    assert!(matches!(typo, CallError::Directory(DirectoryError::Unknown { .. })));
+    assert!(call_error("nothing-alike").await.to_string().ends_with("; there is \"test/t/echo\""));
     let id = InstanceId {
-        endpoint: endpoint::<(), ()>(nodes.a(), "ecko").name().clone(),
-        node: nodes.b().node().clone(),
-        incarnation: nodes.b().incarnation(),
+        endpoint: endpoint::<(), ()>(cluster.a(), "ecko").name().clone(),
+        node: cluster.b().node().clone(),
+        incarnation: cluster.b().incarnation(),
     };
-    let direct = endpoint::<(), ()>(nodes.a(), "ecko").client().direct(&id).unary(&()).await.unwrap_err();
+    let direct = endpoint::<(), ()>(cluster.a(), "ecko").client().direct(&id).unary(&()).await.unwrap_err();
     let expected = "no endpoint test/t/ecko on this node; did you mean \"test/t/echo\"?";
-    assert_eq!(direct.fault().unwrap().message, expected);
-    let factory = nodes.a().spawn_on::<Counter>(nodes.b().node(), "countr", &()).await.unwrap_err();
-    assert!(factory.to_string().contains("it has registered none"), "{factory}");
-    nodes.b().register_factory("counter", |sum: i64| Ok(Counter { sum }));
-    let factory = nodes.a().spawn_on::<Counter>(nodes.b().node(), "countr", &()).await.unwrap_err();
+    assert_eq!(direct.rpc_error().unwrap().message, expected);
+    let factory = cluster.a().spawn_on::<Counter>(cluster.b().node(), "countr", &()).await.unwrap_err();
+    assert!(factory.to_string().contains("no factories are registered"), "{factory}");
+    cluster.b().register_factory("counter", |sum: i64| Ok(Counter { sum }));
+    let factory = cluster.a().spawn_on::<Counter>(cluster.b().node(), "countr", &()).await.unwrap_err();
     assert!(factory.to_string().ends_with("on this node; did you mean \"counter\"?"), "{factory}");
-    let name = nodes.a().spawn("Bad name", Restart::Permanent, || Counter { sum: 0 }).await.unwrap_err();
+    let name = cluster.a().spawn("Bad name", Restart::Permanent, || Counter { sum: 0 }).await.unwrap_err();
     assert!(name.to_string().starts_with("actor name: \"Bad name\" is not allowed: 1 to 48 of"), "{name}");
-    nodes.leave().await;
+    cluster.leave().await;
 }
 
-/// An actor as people who know the actor library write it.
-struct Plain;
+/// A plain ractor actor that doubles numbers and panics on 13.
+struct Doubler;
 
-enum PlainMsg {
-    Double(u32, ractor::RpcReplyPort<Result<u32, Fault>>),
+enum DoublerMsg {
+    Double(u32, ractor::RpcReplyPort<Result<u32, RpcError>>),
 }
 
-impl ractor::Message for PlainMsg {}
+impl ractor::Message for DoublerMsg {}
 
-impl ractor::Actor for Plain {
-    type Msg = PlainMsg;
+impl ractor::Actor for Doubler {
+    type Msg = DoublerMsg;
     type State = ();
     type Arguments = Arc<AtomicUsize>;
 
     async fn pre_start(
         &self,
-        _: ractor::ActorRef<PlainMsg>,
+        _: ractor::ActorRef<DoublerMsg>,
         starts: Arc<AtomicUsize>,
     ) -> Result<(), ractor::ActorProcessingErr> {
         starts.fetch_add(1, Ordering::SeqCst);
@@ -285,62 +284,62 @@ impl ractor::Actor for Plain {
 
     async fn handle(
         &self,
-        _: ractor::ActorRef<PlainMsg>,
-        PlainMsg::Double(number, reply): PlainMsg,
+        _: ractor::ActorRef<DoublerMsg>,
+        DoublerMsg::Double(number, reply): DoublerMsg,
         (): &mut (),
     ) -> Result<(), ractor::ActorProcessingErr> {
-        assert!(number != 13, "unlucky");
-        let answer = number.checked_mul(2).ok_or_else(|| Fault::new(FaultKind::Invalid, "too large"));
-        Ok(reply.send(answer)?)
+        assert!(number != 13, "injected panic");
+        let response = number.checked_mul(2).ok_or_else(|| RpcError::new(RpcErrorKind::Invalid, "too large"));
+        Ok(reply.send(response)?)
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_kills_its_actor_is_not_handed_to_the_next_one() {
-    let nodes = Nodes::new(2).await;
+async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
+    let cluster = TestCluster::new(2).await;
     let (mut served, mut starts) = (Vec::new(), Vec::new());
-    for mesh in &nodes.all {
+    for mesh in &cluster.nodes {
         let (handle, started) = (Handle::new(), Arc::new(AtomicUsize::new(0)));
-        let counted = started.clone();
-        let make = move || (Plain, counted.clone());
+        let counter = started.clone();
+        let make = move || (Doubler, counter.clone());
         mesh.supervisor().add(child("plain", "plain", Restart::Permanent, &handle, make)).await.unwrap();
-        let double = endpoint::<u32, u32>(mesh, "double").serve_actor(&handle, PATIENCE, PlainMsg::Double);
+        let double = endpoint::<u32, u32>(mesh, "double").serve_actor(&handle, TEST_TIMEOUT, DoublerMsg::Double);
         served.push(double.unwrap());
         starts.push(started);
     }
-    let double = endpoint::<u32, u32>(nodes.a(), "double").client();
-    ready(&double, 2).await;
+    let double = endpoint::<u32, u32>(cluster.a(), "double").client();
+    wait_for_instances(&double, 2).await;
     assert_eq!(double.unary(&21).await.unwrap(), 42);
-    assert_eq!(double.unary(&u32::MAX).await.unwrap_err().fault().unwrap().kind, FaultKind::Invalid);
-    let killed = double.unary(&13).await.unwrap_err();
-    assert!(killed.may_have_acted(), "{killed}");
+    assert_eq!(double.unary(&u32::MAX).await.unwrap_err().rpc_error().unwrap().kind, RpcErrorKind::Invalid);
+    let error = double.unary(&13).await.unwrap_err();
+    assert!(error.may_have_executed(), "{error}");
     let sum = || starts.iter().map(|starts| starts.load(Ordering::SeqCst)).sum::<usize>();
-    until("the one that died is back", || sum() == 3).await;
-    // Who says that it may be done twice has it done twice.
-    double.clone().idempotent().tries(2).unary(&13).await.unwrap_err();
-    until("both have died", || sum() == 5).await;
-    nodes.leave().await;
+    wait_until("crashed actor restarts", || sum() == 3).await;
+    // An idempotent request is retried and crashes both actors.
+    double.clone().idempotent().max_attempts(2).unary(&13).await.unwrap_err();
+    wait_until("both actors restart", || sum() == 5).await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_ends_one_request_alone() {
-    let nodes = Nodes::new(2).await;
+async fn handler_panic_fails_only_its_request() {
+    let cluster = TestCluster::new(2).await;
     let calls = Arc::new(Mutex::new(0));
-    let counted = calls.clone();
-    let handler = move |lucky: bool| {
-        let counted = counted.clone();
+    let counter = calls.clone();
+    let handler = move |succeed: bool| {
+        let counter = counter.clone();
         async move {
-            *counted.lock().unwrap() += 1;
-            assert!(lucky, "unlucky");
+            *counter.lock().unwrap() += 1;
+            assert!(succeed, "injected panic");
             Ok(())
         }
     };
-    let _served = endpoint::<bool, ()>(nodes.b(), "luck").serve(handler).unwrap();
-    let client = endpoint::<bool, ()>(nodes.a(), "luck").client();
-    ready(&client, 1).await;
-    let broke = client.unary(&false).await.unwrap_err();
-    assert_eq!(broke.fault().unwrap().kind, FaultKind::Internal);
+    let _served = endpoint::<bool, ()>(cluster.b(), "flaky").serve(handler).unwrap();
+    let client = endpoint::<bool, ()>(cluster.a(), "flaky").client();
+    wait_for_instances(&client, 1).await;
+    let error = client.unary(&false).await.unwrap_err();
+    assert_eq!(error.rpc_error().unwrap().kind, RpcErrorKind::Internal);
     client.unary(&true).await.unwrap();
     assert_eq!(*calls.lock().unwrap(), 2);
-    nodes.leave().await;
+    cluster.leave().await;
 }

@@ -1,4 +1,4 @@
-//! What crosses every hop.
+//! Tests for call context propagation.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -8,88 +8,88 @@ use starling_ids::AttemptId;
 use super::*;
 use starling_cluster::transport::stream::Context;
 
-type Seen = Arc<Mutex<Vec<(String, Context, Duration)>>>;
+type CallLog = Arc<Mutex<Vec<(String, Context, Duration)>>>;
 
-fn note(seen: &Seen) {
+fn record_call(calls: &CallLog) {
     let call = current_call().unwrap();
-    seen.lock().unwrap().push((call.peer.to_string(), call.context.clone(), call.time_left().unwrap()));
+    calls.lock().unwrap().push((call.peer.to_string(), call.context.clone(), call.time_left().unwrap()));
 }
 
-fn adjust(context: &mut Context) {
+fn customize_context(context: &mut Context) {
     context.tenant = "acme".to_owned();
     context.priority = -4;
     context.attempt = AttemptId(3);
     context.trace_parent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
     context.baggage.set("user", "Ada").unwrap();
     context.baggage.set("zone", "north").unwrap();
-    // Cannot be made longer.
+    // The client must ignore this attempt to extend the deadline.
     context.time_left = Duration::from_secs(10_000);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_crosses_three_hops_and_the_time_only_shrinks() {
-    let nodes = Nodes::new(3).await;
-    let seen = Seen::default();
-    // The last hop is an actor, asked in a task of its own.
-    nodes.c().register_factory("last", {
-        let seen = seen.clone();
-        move |(): ()| Ok(Last(seen.clone()))
+async fn context_and_deadline_propagate_across_three_hops() {
+    let cluster = TestCluster::new(3).await;
+    let calls = CallLog::default();
+    // The last hop is an actor, called from a spawned task.
+    cluster.c().register_factory("last", {
+        let calls = calls.clone();
+        move |(): ()| Ok(LastHop(calls.clone()))
     });
-    let last = nodes.b().spawn_on::<Last>(nodes.c().node(), "last", &()).await.unwrap();
-    let noted = seen.clone();
-    let middle = endpoint::<(), u32>(nodes.b(), "middle").serve_stream(move |()| {
-        let (last, noted) = (last.clone(), noted.clone());
+    let last = cluster.b().spawn_on::<LastHop>(cluster.c().node(), "last", &()).await.unwrap();
+    let handler_calls = calls.clone();
+    let middle = endpoint::<(), u32>(cluster.b(), "middle").serve_stream(move |()| {
+        let (last, handler_calls) = (last.clone(), handler_calls.clone());
         async move {
-            note(&noted);
+            record_call(&handler_calls);
             Ok(emit(move |out| async move {
                 let call = current_call().unwrap();
-                let mut own = tokio::task::JoinSet::new();
-                own.spawn(call.scope(async move { last.ask(&()).await }));
-                out.send(own.join_next().await.unwrap().unwrap()?).await
+                let mut tasks = tokio::task::JoinSet::new();
+                tasks.spawn(call.scope(async move { last.call(&()).await }));
+                out.send(tasks.join_next().await.unwrap().unwrap()?).await
             }))
         }
     });
     let _middle = middle.unwrap();
-    let client = endpoint::<(), u32>(nodes.a(), "middle").client();
-    ready(&client, 1).await;
-    let noted = seen.clone();
-    let first = endpoint::<(), u32>(nodes.a(), "first").serve(move |()| {
-        let (client, noted) = (client.clone(), noted.clone());
+    let client = endpoint::<(), u32>(cluster.a(), "middle").client();
+    wait_for_instances(&client, 1).await;
+    let handler_calls = calls.clone();
+    let first = endpoint::<(), u32>(cluster.a(), "first").serve(move |()| {
+        let (client, handler_calls) = (client.clone(), handler_calls.clone());
         async move {
-            note(&noted);
-            Ok(client.stream(&()).await?.all().await?[0])
+            record_call(&handler_calls);
+            Ok(client.stream(&()).await?.collect_all().await?[0])
         }
     });
     let _first = first.unwrap();
-    let outer = endpoint::<(), u32>(nodes.c(), "first").client().deadline(Duration::from_secs(20)).context(adjust);
-    ready(&outer, 1).await;
+    let outer = endpoint::<(), u32>(cluster.c(), "first").client().deadline(Duration::from_secs(20)).context(customize_context);
+    wait_for_instances(&outer, 1).await;
     assert_eq!(outer.unary(&()).await.unwrap(), 42);
-    let seen = seen.lock().unwrap().clone();
-    assert_eq!(seen.iter().map(|(peer, ..)| peer.as_str()).collect::<Vec<_>>(), ["c", "a", "b"]);
-    let mut time = Duration::from_secs(20);
-    for (peer, context, left) in &seen {
-        assert_eq!(Context { time_left: Duration::ZERO, ..context.clone() }, expected(&seen[0].1), "asked by {peer}");
-        assert!(context.time_left < time && *left <= context.time_left, "asked by {peer}: {seen:?}");
-        time = context.time_left;
+    let calls = calls.lock().unwrap().clone();
+    assert_eq!(calls.iter().map(|(peer, ..)| peer.as_str()).collect::<Vec<_>>(), ["c", "a", "b"]);
+    let mut previous_time_left = Duration::from_secs(20);
+    for (peer, context, remaining) in &calls {
+        assert_eq!(Context { time_left: Duration::ZERO, ..context.clone() }, expected(&calls[0].1), "call from {peer}");
+        assert!(context.time_left < previous_time_left && *remaining <= context.time_left, "call from {peer}: {calls:?}");
+        previous_time_left = context.time_left;
     }
     assert!(current_call().is_none());
-    nodes.leave().await;
+    cluster.leave().await;
 }
 
 fn expected(first: &Context) -> Context {
     let mut expected = Context::new(first.request, Duration::ZERO);
-    adjust(&mut expected);
+    customize_context(&mut expected);
     Context { time_left: Duration::ZERO, ..expected }
 }
 
-struct Last(Seen);
+struct LastHop(CallLog);
 
-impl Actor for Last {
+impl Actor for LastHop {
     type Request = ();
     type Reply = u32;
 
-    async fn handle(&mut self, (): ()) -> Result<u32, Fault> {
-        note(&self.0);
+    async fn handle(&mut self, (): ()) -> Result<u32, RpcError> {
+        record_call(&self.0);
         Ok(42)
     }
 }

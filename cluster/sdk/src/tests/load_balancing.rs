@@ -1,4 +1,4 @@
-//! Which instance answers, and which after it.
+//! Tests for instance selection and retries.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -7,36 +7,36 @@ use starling_ids::NodeId;
 
 use super::*;
 
-type Refusing = Arc<Mutex<Option<FaultKind>>>;
+type InjectedError = Arc<Mutex<Option<RpcErrorKind>>>;
 
-/// Serves `who` with the node's name; refuses while told to.
-fn serve_who(mesh: &Mesh, zone: &str) -> (ServedEndpoint, Refusing) {
-    let (refusing, node) = (Refusing::default(), mesh.node().to_string());
-    let refuse = refusing.clone();
-    let who = endpoint::<(), String>(mesh, "who").label("zone", zone);
-    let served = who.serve(move |()| {
-        let fault = refuse.lock().unwrap().map(|kind| Fault::new(kind, "not now"));
-        let answer = fault.map_or_else(|| Ok(node.clone()), Err);
-        async move { answer }
+/// Serves an endpoint that returns the node's name, or the injected error if one is set.
+fn serve_node_name(mesh: &Mesh, zone: &str) -> (ServedEndpoint, InjectedError) {
+    let (injected, node) = (InjectedError::default(), mesh.node().to_string());
+    let error_slot = injected.clone();
+    let node_name = endpoint::<(), String>(mesh, "who").label("zone", zone);
+    let served = node_name.serve(move |()| {
+        let error = error_slot.lock().unwrap().map(|kind| RpcError::new(kind, "injected error"));
+        let response = error.map_or_else(|| Ok(node.clone()), Err);
+        async move { response }
     });
-    (served.unwrap(), refusing)
+    (served.unwrap(), injected)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_picker_takes_whom_it_should() {
-    let nodes = Nodes::new(2).await;
-    let ((_a, _), (b, _)) = (serve_who(nodes.a(), "north"), serve_who(nodes.b(), "south"));
-    let who = endpoint::<(), String>(nodes.a(), "who");
-    let client = who.client();
-    ready(&client, 2).await;
+async fn pickers_select_expected_instances() {
+    let cluster = TestCluster::new(2).await;
+    let ((_a, _), (b, _)) = (serve_node_name(cluster.a(), "north"), serve_node_name(cluster.b(), "south"));
+    let node_name = endpoint::<(), String>(cluster.a(), "who");
+    let client = node_name.client();
+    wait_for_instances(&client, 2).await;
     let order: Vec<_> = client.instances().iter().map(|view| view.id.node.to_string()).collect();
     assert_eq!(order, ["a", "b"]);
-    // Turns go on from client to client of one endpoint.
-    let mut turns = Vec::new();
+    // Clients of one endpoint share the round-robin counter.
+    let mut picks = Vec::new();
     for _ in 0..4 {
-        turns.push(who.client().unary(&()).await.unwrap());
+        picks.push(node_name.client().unary(&()).await.unwrap());
     }
-    assert!(turns == ["a", "b", "a", "b"] || turns == ["b", "a", "b", "a"], "{turns:?}");
+    assert!(picks == ["a", "b", "a", "b"] || picks == ["b", "a", "b", "a"], "{picks:?}");
     for _ in 0..3 {
         assert_eq!(client.clone().direct(&b.id()).unary(&()).await.unwrap(), "b");
         let south = client.clone().pick_with(|candidates| {
@@ -46,75 +46,75 @@ async fn each_picker_takes_whom_it_should() {
         client.clone().pick(Picker::Random).unary(&()).await.unwrap();
         client.clone().pick(Picker::LeastInFlight).unary(&()).await.unwrap();
     }
-    let nobody = client.clone().pick_with(|_| None).unary(&()).await.unwrap_err();
-    assert!(matches!(nobody, CallError::Directory(DirectoryFault::NoneServing { listed: 2, .. })));
-    nodes.leave().await;
+    let error = client.clone().pick_with(|_| None).unary(&()).await.unwrap_err();
+    assert!(matches!(error, CallError::Directory(DirectoryError::NoneServing { listed: 2, .. })));
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_is_taken_elsewhere_and_a_wrong_request_is_not() {
-    let nodes = Nodes::new(2).await;
-    let ((_a, _), (b, refusing)) = (serve_who(nodes.a(), "north"), serve_who(nodes.b(), "south"));
-    let client = endpoint::<(), String>(nodes.a(), "who").client();
-    ready(&client, 2).await;
-    for kind in [FaultKind::Overloaded, FaultKind::Draining, FaultKind::Unavailable] {
-        *refusing.lock().unwrap() = Some(kind);
+async fn only_retryable_errors_fail_over() {
+    let cluster = TestCluster::new(2).await;
+    let ((_a, _), (b, injected)) = (serve_node_name(cluster.a(), "north"), serve_node_name(cluster.b(), "south"));
+    let client = endpoint::<(), String>(cluster.a(), "who").client();
+    wait_for_instances(&client, 2).await;
+    for kind in [RpcErrorKind::Overloaded, RpcErrorKind::Draining, RpcErrorKind::Unavailable] {
+        *injected.lock().unwrap() = Some(kind);
         for _ in 0..3 {
-            assert_eq!(client.unary(&()).await.unwrap(), "a", "one that refuses as {kind:?} is passed over");
+            assert_eq!(client.unary(&()).await.unwrap(), "a", "{kind:?} should fail over");
         }
     }
-    for kind in [FaultKind::Invalid, FaultKind::NotFound, FaultKind::Internal] {
-        *refusing.lock().unwrap() = Some(kind);
-        let answers = [client.unary(&()).await, client.unary(&()).await];
-        assert_eq!(answers.iter().filter(|answer| answer.is_err()).count(), 1, "{kind:?} is not tried elsewhere");
+    for kind in [RpcErrorKind::Invalid, RpcErrorKind::NotFound, RpcErrorKind::Internal] {
+        *injected.lock().unwrap() = Some(kind);
+        let responses = [client.unary(&()).await, client.unary(&()).await];
+        assert_eq!(responses.iter().filter(|response| response.is_err()).count(), 1, "{kind:?} should not be retried");
     }
-    *refusing.lock().unwrap() = Some(FaultKind::Internal);
+    *injected.lock().unwrap() = Some(RpcErrorKind::Internal);
     for _ in 0..2 {
-        assert_eq!(client.clone().idempotent().unary(&()).await.unwrap(), "a", "it may be done twice");
+        assert_eq!(client.clone().idempotent().unary(&()).await.unwrap(), "a", "idempotent calls are retried");
     }
-    *refusing.lock().unwrap() = Some(FaultKind::Draining);
+    *injected.lock().unwrap() = Some(RpcErrorKind::Draining);
     let direct = client.clone().direct(&b.id()).unary(&()).await.unwrap_err();
-    assert_eq!(direct.fault().unwrap().kind, FaultKind::Draining);
-    nodes.leave().await;
+    assert_eq!(direct.rpc_error().unwrap().kind, RpcErrorKind::Draining);
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_directory_knows_is_told_before_anything_is_sent() {
-    let nodes = Nodes::new(2).await;
-    let (b, _) = serve_who(nodes.b(), "south");
-    let client = endpoint::<(), String>(nodes.a(), "who").client();
-    ready(&client, 1).await;
+async fn stale_or_unknown_node_fails_before_sending() {
+    let cluster = TestCluster::new(2).await;
+    let (b, _) = serve_node_name(cluster.b(), "south");
+    let client = endpoint::<(), String>(cluster.a(), "who").client();
+    wait_for_instances(&client, 1).await;
     let stale = InstanceId { incarnation: starling_ids::Incarnation(0), ..b.id() };
     let error = client.clone().direct(&stale).unary(&()).await.unwrap_err();
-    assert!(matches!(error, CallError::Directory(DirectoryFault::Stale { .. })));
-    assert_eq!(error.advice(), Advice::RetrySame);
-    let gone = InstanceId { node: NodeId::new("z").unwrap(), ..b.id() };
-    let error = client.clone().direct(&gone).unary(&()).await.unwrap_err();
-    assert_eq!(error, CallError::Directory(DirectoryFault::Down(gone.node)));
-    assert!(!error.may_have_acted());
-    nodes.leave().await;
+    assert!(matches!(error, CallError::Directory(DirectoryError::Stale { .. })));
+    assert_eq!(error.advice(), RetryAdvice::RetrySame);
+    let absent = InstanceId { node: NodeId::new("z").unwrap(), ..b.id() };
+    let error = client.clone().direct(&absent).unary(&()).await.unwrap_err();
+    assert_eq!(error, CallError::Directory(DirectoryError::Down(absent.node)));
+    assert!(!error.may_have_executed());
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retries_are_paid_for_and_end_when_the_budget_is_spent() {
-    let nodes = Nodes::new(2).await;
-    let ((_a, refuse_a), (_b, refuse_b)) = (serve_who(nodes.a(), "north"), serve_who(nodes.b(), "south"));
-    let who = endpoint::<(), String>(nodes.a(), "who");
-    ready(&who.client(), 2).await;
-    for refuse in [&refuse_a, &refuse_b] {
-        *refuse.lock().unwrap() = Some(FaultKind::Overloaded);
+async fn retries_stop_when_budget_is_exhausted() {
+    let cluster = TestCluster::new(2).await;
+    let ((_a, injected_a), (_b, injected_b)) = (serve_node_name(cluster.a(), "north"), serve_node_name(cluster.b(), "south"));
+    let node_name = endpoint::<(), String>(cluster.a(), "who");
+    wait_for_instances(&node_name.client(), 2).await;
+    for error_slot in [&injected_a, &injected_b] {
+        *error_slot.lock().unwrap() = Some(RpcErrorKind::Overloaded);
     }
     let calls = async {
         for _ in 0..40 {
-            // Another client each time: the budget is the endpoint's.
-            who.client().unary(&()).await.unwrap_err();
+            // New clients share the endpoint's budget.
+            node_name.client().unary(&()).await.unwrap_err();
         }
     };
-    within("forty refusals", calls).await;
-    *refuse_a.lock().unwrap() = None;
-    let mut answers = [who.client().unary(&()).await, who.client().unary(&()).await];
-    answers.sort_by_key(Result::is_err);
-    assert_eq!(answers[0].as_deref(), Ok("a"));
-    assert_eq!(answers[1].as_ref().unwrap_err().fault().unwrap().kind, FaultKind::Overloaded, "no retry was left");
-    nodes.leave().await;
+    with_timeout("40 rejected calls", calls).await;
+    *injected_a.lock().unwrap() = None;
+    let mut responses = [node_name.client().unary(&()).await, node_name.client().unary(&()).await];
+    responses.sort_by_key(Result::is_err);
+    assert_eq!(responses[0].as_deref(), Ok("a"));
+    assert_eq!(responses[1].as_ref().unwrap_err().rpc_error().unwrap().kind, RpcErrorKind::Overloaded, "retry budget is exhausted");
+    cluster.leave().await;
 }

@@ -1,4 +1,4 @@
-//! Whole nodes in one process: serve, call, spawn, follow, group, compose, leave.
+//! SDK tests on in-process clusters, and their shared fixtures.
 
 mod actors;
 mod calls;
@@ -17,85 +17,84 @@ use std::time::Duration;
 use super::*;
 use starling_cluster::security::ClusterKey;
 use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::Advice;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::RetryAdvice;
+use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::RpcErrorKind;
 
-/// Longest wait for any state.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The actor library keeps one table of names a process; many nodes in one process get in one another's way.
-static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// Serializes the tests, because ractor's name registry is process-wide.
+static SERIAL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// Nodes `a`, `b`, `c` … that know one another.
-struct Nodes {
-    all: Vec<Mesh>,
+/// A converged cluster of up to three nodes named `a`, `b` and `c`.
+struct TestCluster {
+    nodes: Vec<Mesh>,
     key: ClusterKey,
-    folder: tempfile::TempDir,
-    _one: tokio::sync::MutexGuard<'static, ()>,
+    dir: tempfile::TempDir,
+    _serial_guard: tokio::sync::MutexGuard<'static, ()>,
 }
 
-impl Nodes {
+impl TestCluster {
     async fn new(count: usize) -> Self {
-        let one = ONE_AT_A_TIME.lock().await;
-        let (key, folder) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
-        let mut nodes = Self { all: Vec::new(), key, folder, _one: one };
+        let serial_guard = SERIAL_LOCK.lock().await;
+        let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+        let mut cluster = Self { nodes: Vec::new(), key, dir, _serial_guard: serial_guard };
         for name in ["a", "b", "c"].into_iter().take(count) {
-            let mesh = nodes.join(name).await;
-            nodes.all.push(mesh);
+            let mesh = cluster.join(name).await;
+            cluster.nodes.push(mesh);
         }
-        for mesh in &nodes.all {
-            sees(mesh, &nodes.all).await;
+        for mesh in &cluster.nodes {
+            wait_for_members(mesh, &cluster.nodes).await;
         }
-        nodes
+        cluster
     }
 
     /// Starts a node that joins through the first one.
     async fn join(&self, name: &str) -> Mesh {
-        join(&self.key, name, self.folder.path(), self.all.first()).await
+        join(&self.key, name, self.dir.path(), self.nodes.first()).await
     }
 
     fn a(&self) -> &Mesh {
-        &self.all[0]
+        &self.nodes[0]
     }
 
     fn b(&self) -> &Mesh {
-        &self.all[1]
+        &self.nodes[1]
     }
 
     fn c(&self) -> &Mesh {
-        &self.all[2]
+        &self.nodes[2]
     }
 
     async fn leave(self) {
-        for mesh in self.all.iter().rev() {
-            mesh.leave_within(Duration::ZERO).await;
+        for mesh in self.nodes.iter().rev() {
+            mesh.leave_with_timeout(Duration::ZERO).await;
         }
     }
 }
 
-async fn join(key: &ClusterKey, name: &str, folder: &Path, seed: Option<&Mesh>) -> Mesh {
+async fn join(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) -> Mesh {
     let bind = "127.0.0.1:0".parse().unwrap();
-    let mut config = JoinConfig::new(name).key(key.clone()).bind(bind).data_dir(folder.join(name));
+    let mut config = JoinConfig::new(name).key(key.clone()).bind(bind).data_dir(dir.join(name));
     if let Some(seed) = seed {
         config = config.seed(seed.address().to_string());
     }
     Mesh::join(config).await.unwrap()
 }
 
-/// Waits until `mesh` knows all of `others` in their present lives.
-async fn sees(mesh: &Mesh, others: &[Mesh]) {
+/// Waits until `mesh` lists the current incarnation of every node in `others`.
+async fn wait_for_members(mesh: &Mesh, others: &[Mesh]) {
     let mut watch = mesh.watch();
-    let seen = watch.wait_for(|snapshot| {
-        let lives = |other: &Mesh| {
+    let converged = watch.wait_for(|snapshot| {
+        let is_member = |other: &Mesh| {
             snapshot.node(other.node()).is_some_and(|view| view.record.incarnation == other.incarnation())
         };
-        others.iter().all(lives)
+        others.iter().all(is_member)
     });
-    within("the nodes see one another", seen).await.unwrap();
+    with_timeout("membership converges", converged).await.unwrap();
 }
 
-/// Ends a node without a word to anybody, as far as that is possible within one process.
+/// Simulates a crash by stopping the node without a leave announcement.
 async fn kill(mesh: &Mesh) {
     mesh.supervisor().stop_all().await.unwrap();
 }
@@ -104,25 +103,25 @@ fn endpoint<Req, Resp>(mesh: &Mesh, name: &str) -> Endpoint<Req, Resp> {
     mesh.namespace("test").unwrap().component("t").unwrap().endpoint(name).unwrap()
 }
 
-async fn ready<Req, Resp>(client: &Client<Req, Resp>, count: usize) {
-    assert!(client.wait_for(count, PATIENCE).await, "{client:?}: {:?}", client.instances());
+async fn wait_for_instances<Req, Resp>(client: &Client<Req, Resp>, count: usize) {
+    assert!(client.wait_for(count, TEST_TIMEOUT).await, "{client:?}: {:?}", client.instances());
 }
 
-async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.unwrap_or_else(|_| panic!("not within {PATIENCE:?}: {what}"))
+async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out after {TEST_TIMEOUT:?}: {description}"))
 }
 
-/// Waits for a state that nothing announces.
-async fn until(what: &str, holds: impl Fn() -> bool) {
+/// Polls until `condition` is true.
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let poll = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    within(what, poll).await;
+    with_timeout(description, poll).await;
 }
 
-/// Adds up; negative numbers kill it.
+/// Keeps a running sum. Panics on negative input.
 struct Counter {
     sum: i64,
 }
@@ -131,8 +130,8 @@ impl Actor for Counter {
     type Request = i64;
     type Reply = i64;
 
-    async fn handle(&mut self, number: i64) -> Result<i64, Fault> {
-        assert!(number >= 0, "asked to die");
+    async fn handle(&mut self, number: i64) -> Result<i64, RpcError> {
+        assert!(number >= 0, "injected panic");
         self.sum += number;
         Ok(self.sum)
     }

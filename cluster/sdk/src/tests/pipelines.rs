@@ -1,4 +1,4 @@
-//! Operators before an endpoint and behind one, over functions and over other nodes.
+//! Tests for client-side and server-side pipelines.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -9,138 +9,138 @@ use futures::StreamExt;
 
 use super::*;
 
-/// Lower case on the way in, numbered on the way out, answer by answer.
-struct Numbered;
+/// Lowercases the request and numbers the responses.
+struct Enumerate;
 
-impl Operator for Numbered {
+impl Operator for Enumerate {
     type Request = String;
     type Response = (usize, String);
     type InnerRequest = String;
     type InnerResponse = String;
 
-    async fn call(&self, request: String, below: Below<String, String>) -> Result<Answers<(usize, String)>, CallError> {
+    async fn call(&self, request: String, inner: InnerService<String, String>) -> Result<ResponseStream<(usize, String)>, CallError> {
         if request.is_empty() {
-            return Err(Fault::new(FaultKind::Invalid, "nothing to say").into());
+            return Err(RpcError::new(RpcErrorKind::Invalid, "empty request").into());
         }
-        let answers = below.call(request.to_lowercase()).await?;
-        Ok(Answers::new(answers.enumerate().map(|(at, word)| Ok((at + 1, word?)))))
+        let responses = inner.call(request.to_lowercase()).await?;
+        Ok(ResponseStream::new(responses.enumerate().map(|(index, word)| Ok((index + 1, word?)))))
     }
 }
 
-/// Answers some requests by itself.
-struct Known;
+/// Responds to "ping" without calling the inner service.
+struct PingResponder;
 
-impl Operator for Known {
+impl Operator for PingResponder {
     type Request = String;
     type Response = String;
     type InnerRequest = String;
     type InnerResponse = String;
 
-    async fn call(&self, request: String, below: Below<String, String>) -> Result<Answers<String>, CallError> {
+    async fn call(&self, request: String, inner: InnerService<String, String>) -> Result<ResponseStream<String>, CallError> {
         match request.strip_prefix("ping") {
-            Some(_) => Ok(Answers::once("pong".to_owned())),
-            None => below.call(request).await,
+            Some(_) => Ok(ResponseStream::once("pong".to_owned())),
+            None => inner.call(request).await,
         }
     }
 }
 
-/// Turns failures into words: a refusal before any answer, and one in the middle.
-struct Forgiving;
+/// Converts `Invalid` errors into responses, both before and during the stream.
+struct RecoverInvalid;
 
-impl Operator for Forgiving {
+impl Operator for RecoverInvalid {
     type Request = String;
     type Response = String;
     type InnerRequest = String;
     type InnerResponse = String;
 
-    async fn call(&self, request: String, below: Below<String, String>) -> Result<Answers<String>, CallError> {
-        let forgiven = |error: CallError| match error.fault() {
-            Some(fault) if fault.kind == FaultKind::Invalid => Ok(format!("({})", fault.message)),
+    async fn call(&self, request: String, inner: InnerService<String, String>) -> Result<ResponseStream<String>, CallError> {
+        let recover = |error: CallError| match error.rpc_error() {
+            Some(rpc_error) if rpc_error.kind == RpcErrorKind::Invalid => Ok(format!("({})", rpc_error.message)),
             _ => Err(error),
         };
-        match below.call(request).await {
-            Ok(answers) => Ok(Answers::new(answers.map(move |answer| answer.or_else(forgiven)))),
-            Err(error) => forgiven(error).map(Answers::once),
+        match inner.call(request).await {
+            Ok(responses) => Ok(ResponseStream::new(responses.map(move |response| response.or_else(recover)))),
+            Err(error) => recover(error).map(ResponseStream::once),
         }
     }
 }
 
-/// Words of a text; refuses "no", and fails after the first word of "oh no".
-async fn words(text: String) -> Result<impl Stream<Item = Result<String, Fault>> + Send + 'static, Fault> {
-    let no = || Fault::new(FaultKind::Invalid, "not that");
+/// Splits text at spaces. Rejects the request "no", and fails mid-stream at any other "no".
+async fn split_words(text: String) -> Result<impl Stream<Item = Result<String, RpcError>> + Send + 'static, RpcError> {
+    let invalid = || RpcError::new(RpcErrorKind::Invalid, "not that");
     if text == "no" {
-        return Err(no());
+        return Err(invalid());
     }
     let words: Vec<_> =
-        text.split(' ').map(|word| if word == "no" { Err(no()) } else { Ok(word.to_owned()) }).collect();
+        text.split(' ').map(|word| if word == "no" { Err(invalid()) } else { Ok(word.to_owned()) }).collect();
     Ok(futures::stream::iter(words))
 }
 
-async fn all<Resp: Send + 'static>(
+async fn collect_responses<Resp: Send + 'static>(
     service: &impl Service<Request = String, Response = Resp>,
     text: &str,
 ) -> Result<Vec<Resp>, CallError> {
-    service.call(text.to_owned()).await?.all().await
+    service.call(text.to_owned()).await?.collect_all().await
 }
 
 fn numbered(words: &[&str]) -> Vec<(usize, String)> {
-    words.iter().enumerate().map(|(at, word)| (at + 1, (*word).to_owned())).collect()
+    words.iter().enumerate().map(|(index, word)| (index + 1, (*word).to_owned())).collect()
 }
 
-/// What holds of `numbered → forgiving → known → words`, wherever the pieces are.
-async fn check(service: &impl Service<Request = String, Response = (usize, String)>) {
-    assert_eq!(all(service, "To BE").await.unwrap(), numbered(&["to", "be"]));
-    assert_eq!(all(service, "ping").await.unwrap(), numbered(&["pong"]));
-    assert_eq!(all(service, "no").await.unwrap(), numbered(&["(not that)"]));
-    assert_eq!(all(service, "oh no oh").await.unwrap(), numbered(&["oh", "(not that)"]));
-    let refused = service.call(String::new()).await.unwrap_err();
-    assert!(matches!(&refused, CallError::Request(RequestFault::Rejected(_))), "before any data: {refused}");
-    assert_eq!(refused.fault().unwrap().message, "nothing to say");
+/// Checks the pipeline `Enumerate`, `RecoverInvalid`, `PingResponder`, `split_words`.
+async fn assert_pipeline_behavior(service: &impl Service<Request = String, Response = (usize, String)>) {
+    assert_eq!(collect_responses(service, "To BE").await.unwrap(), numbered(&["to", "be"]));
+    assert_eq!(collect_responses(service, "ping").await.unwrap(), numbered(&["pong"]));
+    assert_eq!(collect_responses(service, "no").await.unwrap(), numbered(&["(not that)"]));
+    assert_eq!(collect_responses(service, "oh no oh").await.unwrap(), numbered(&["oh", "(not that)"]));
+    let rejection = service.call(String::new()).await.unwrap_err();
+    assert!(matches!(&rejection, CallError::Request(RequestError::Rejected(_))), "expected a rejection: {rejection}");
+    assert_eq!(rejection.rpc_error().unwrap().message, "empty request");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pipeline_is_the_same_over_a_function_over_another_node_and_behind_an_endpoint() {
-    let nodes = Nodes::new(2).await;
-    let counted = Arc::new(AtomicUsize::new(0));
-    let counter = counted.clone();
-    let _words = endpoint::<String, String>(nodes.b(), "words").serve_stream(move |text| {
+async fn pipeline_behaves_the_same_locally_and_remotely() {
+    let cluster = TestCluster::new(2).await;
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counter = calls.clone();
+    let _words = endpoint::<String, String>(cluster.b(), "words").serve_stream(move |text| {
         counter.fetch_add(1, Ordering::SeqCst);
-        words(text)
+        split_words(text)
     });
-    let client = endpoint::<String, String>(nodes.a(), "words").client();
-    ready(&client, 1).await;
-    check(&Numbered.over(Forgiving.over(Known.over(service_fn(words))))).await;
-    assert_eq!(counted.load(Ordering::SeqCst), 0);
-    let far = Numbered.over(Forgiving.over(Known.over(client.clone())));
-    check(&far).await;
-    assert_eq!(counted.load(Ordering::SeqCst), 3, "what an operator answers or refuses itself goes no further");
-    // Some behind an endpoint of a, over another node, some before it on b.
-    let behind = endpoint::<String, String>(nodes.a(), "behind").serve_service(Forgiving.over(Known.over(client)));
-    let _behind = behind.unwrap();
-    let behind = endpoint::<String, String>(nodes.b(), "behind").client();
-    ready(&behind, 1).await;
-    check(&Numbered.over(behind)).await;
-    // All of it behind one.
-    let _far = endpoint::<String, (usize, String)>(nodes.a(), "far").serve_service(far).unwrap();
-    let far = endpoint::<String, (usize, String)>(nodes.b(), "far").client();
-    ready(&far, 1).await;
-    check(&far).await;
-    nodes.leave().await;
+    let client = endpoint::<String, String>(cluster.a(), "words").client();
+    wait_for_instances(&client, 1).await;
+    assert_pipeline_behavior(&Enumerate.layer(RecoverInvalid.layer(PingResponder.layer(service_fn(split_words))))).await;
+    assert_eq!(calls.load(Ordering::SeqCst), 0);
+    let remote = Enumerate.layer(RecoverInvalid.layer(PingResponder.layer(client.clone())));
+    assert_pipeline_behavior(&remote).await;
+    assert_eq!(calls.load(Ordering::SeqCst), 3, "short-circuited requests do not reach the server");
+    // Two operators run in the server on a, and one in the client on b.
+    let server_side = endpoint::<String, String>(cluster.a(), "behind").serve_service(RecoverInvalid.layer(PingResponder.layer(client)));
+    let _server_side = server_side.unwrap();
+    let server_side = endpoint::<String, String>(cluster.b(), "behind").client();
+    wait_for_instances(&server_side, 1).await;
+    assert_pipeline_behavior(&Enumerate.layer(server_side)).await;
+    // All operators run in the server.
+    let _remote = endpoint::<String, (usize, String)>(cluster.a(), "far").serve_service(remote).unwrap();
+    let remote = endpoint::<String, (usize, String)>(cluster.b(), "far").client();
+    wait_for_instances(&remote, 1).await;
+    assert_pipeline_behavior(&remote).await;
+    cluster.leave().await;
 }
 
-/// Tries again below, as often as it takes.
-struct Stubborn;
+/// Retries until the call succeeds or fails permanently.
+struct RetryForever;
 
-impl Operator for Stubborn {
+impl Operator for RetryForever {
     type Request = u32;
     type Response = u32;
     type InnerRequest = u32;
     type InnerResponse = u32;
 
-    async fn call(&self, request: u32, below: Below<u32, u32>) -> Result<Answers<u32>, CallError> {
+    async fn call(&self, request: u32, inner: InnerService<u32, u32>) -> Result<ResponseStream<u32>, CallError> {
         loop {
-            match below.call(request).await {
-                Err(error) if error.advice() != Advice::GiveUp => {}
+            match inner.call(request).await {
+                Err(error) if error.advice() != RetryAdvice::GiveUp => {}
                 outcome => return outcome,
             }
         }
@@ -148,30 +148,30 @@ impl Operator for Stubborn {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_streams_as_it_is_read_and_may_ask_below_again() {
-    let nodes = Nodes::new(1).await;
-    let (tries, made) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (tried, made_so_far) = (tries.clone(), made.clone());
+async fn operator_can_retry_and_preserves_backpressure() {
+    let cluster = TestCluster::new(1).await;
+    let (attempts, produced) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (attempt_counter, total_produced) = (attempts.clone(), produced.clone());
     let endless = service_fn(move |from: u32| {
-        let (full, made) = (tried.fetch_add(1, Ordering::SeqCst) < 3, made.clone());
+        let (overloaded, produced) = (attempt_counter.fetch_add(1, Ordering::SeqCst) < 3, produced.clone());
         async move {
-            if full {
-                return Err(Fault::new(FaultKind::Overloaded, "not yet"));
+            if overloaded {
+                return Err(RpcError::new(RpcErrorKind::Overloaded, "not yet"));
             }
             Ok(futures::stream::iter(from..).map(move |n| {
-                made.fetch_add(1, Ordering::SeqCst);
+                produced.fetch_add(1, Ordering::SeqCst);
                 Ok(n)
             }))
         }
     });
-    let _endless = endpoint::<u32, u32>(nodes.a(), "endless").serve_service(Stubborn.over(endless)).unwrap();
-    let mut answers = endpoint::<u32, u32>(nodes.a(), "endless").client().stream(&7).await.unwrap();
+    let _endless = endpoint::<u32, u32>(cluster.a(), "endless").serve_service(RetryForever.layer(endless)).unwrap();
+    let mut responses = endpoint::<u32, u32>(cluster.a(), "endless").client().stream(&7).await.unwrap();
     for n in 7..17 {
-        assert_eq!(answers.next().await, Some(Ok(n)));
+        assert_eq!(responses.next().await, Some(Ok(n)));
     }
-    assert_eq!(tries.load(Ordering::SeqCst), 4);
-    drop(answers);
-    until("nobody is inside any more", || crate::server::drain::DrainState::of(nodes.a()).gate_inside() == 0).await;
-    assert!(made_so_far.load(Ordering::SeqCst) <= 17 + starling_cluster::transport::stream::STREAM_WINDOW_FRAMES + 2);
-    nodes.leave().await;
+    assert_eq!(attempts.load(Ordering::SeqCst), 4);
+    drop(responses);
+    wait_until("no request is in flight", || crate::server::drain::DrainState::from_mesh(cluster.a()).in_flight() == 0).await;
+    assert!(total_produced.load(Ordering::SeqCst) <= 17 + starling_cluster::transport::stream::STREAM_WINDOW_FRAMES + 2);
+    cluster.leave().await;
 }

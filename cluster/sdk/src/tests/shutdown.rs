@@ -1,4 +1,4 @@
-//! A node that leaves in order.
+//! Tests for graceful shutdown.
 
 use std::sync::Arc;
 
@@ -8,57 +8,57 @@ use super::*;
 use starling_cluster::discovery::Lifecycle;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_leaves_finishes_what_runs_and_sends_new_calls_elsewhere() {
-    let nodes = Nodes::new(3).await;
-    let (release, inside) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
+    let cluster = TestCluster::new(3).await;
+    let (release, entered) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let mut served = Vec::new();
-    for mesh in &nodes.all[..2] {
-        let (release, inside, node) = (release.clone(), inside.clone(), mesh.node().to_string());
-        let (own, inner) = (mesh.clone(), node.clone());
+    for mesh in &cluster.nodes[..2] {
+        let (release, entered, node) = (release.clone(), entered.clone(), mesh.node().to_string());
+        let (local_mesh, inner) = (mesh.clone(), node.clone());
         let inner = endpoint::<(), String>(mesh, "inner").serve(move |()| std::future::ready(Ok(inner.clone())));
         served.push(inner.unwrap());
         let hold = endpoint::<bool, String>(mesh, "hold").serve(move |hold: bool| {
-            let (release, inside, node, own) = (release.clone(), inside.clone(), node.clone(), own.clone());
+            let (release, entered, node, local_mesh) = (release.clone(), entered.clone(), node.clone(), local_mesh.clone());
             async move {
                 if hold {
-                    inside.notify_one();
+                    entered.notify_one();
                     release.notified().await;
-                    // What runs may ask its own node, also now.
-                    let id = served_id(&own, "inner");
-                    endpoint::<(), String>(&own, "inner").client().direct(&id).unary(&()).await?;
+                    // In-flight handlers can still make local calls during the drain.
+                    let id = served_id(&local_mesh, "inner");
+                    endpoint::<(), String>(&local_mesh, "inner").client().direct(&id).unary(&()).await?;
                 }
                 Ok(node)
             }
         });
         served.push(hold.unwrap());
     }
-    let client = endpoint::<bool, String>(nodes.c(), "hold").client();
-    ready(&client, 2).await;
-    let (b, id) = (nodes.b().clone(), served_id(nodes.b(), "hold"));
+    let client = endpoint::<bool, String>(cluster.c(), "hold").client();
+    wait_for_instances(&client, 2).await;
+    let (b, id) = (cluster.b().clone(), served_id(cluster.b(), "hold"));
     let direct = client.clone().direct(&id);
-    let held = tokio::join!(direct.unary(&true), async {
-        within("a request runs", inside.notified()).await;
+    let results = tokio::join!(direct.unary(&true), async {
+        with_timeout("a request runs", entered.notified()).await;
         let mut leaving = Box::pin(b.leave());
         tokio::select! {
-            () = &mut leaving => panic!("left with a request under way"),
-            () = until("told to everybody", || {
+            () = &mut leaving => panic!("node left with a request in flight"),
+            () = wait_until("draining state propagates", || {
                 client.instances().iter().any(|view| view.id == id && view.lifecycle == Lifecycle::Draining)
             }) => {}
         }
-        // Those who have not heard of it, and insist: refused with advice.
-        let refused = client.clone().direct(&id).unary(&false).await.unwrap_err();
-        assert_eq!(refused.fault().unwrap().kind, FaultKind::Draining);
-        assert_eq!((refused.advice(), refused.may_have_acted()), (Advice::RetryElsewhere, false));
+        // Direct calls get a retryable rejection.
+        let rejection = client.clone().direct(&id).unary(&false).await.unwrap_err();
+        assert_eq!(rejection.rpc_error().unwrap().kind, RpcErrorKind::Draining);
+        assert_eq!((rejection.advice(), rejection.may_have_executed()), (RetryAdvice::RetryElsewhere, false));
         for _ in 0..4 {
             assert_eq!(client.unary(&false).await.unwrap(), "a");
         }
         assert_eq!(endpoint::<(), ()>(&b, "late").serve(|()| async { Ok(()) }).unwrap_err(), ServeError::Leaving);
         release.notify_one();
-        within("it leaves", leaving).await;
+        with_timeout("node leaves", leaving).await;
     });
-    assert_eq!(held.0.unwrap(), "b", "what ran was finished");
-    until("b has left", || nodes.c().snapshot().node(b.node()).is_none()).await;
-    nodes.leave().await;
+    assert_eq!(results.0.unwrap(), "b", "the in-flight request completed");
+    wait_until("b has left", || cluster.c().snapshot().node(b.node()).is_none()).await;
+    cluster.leave().await;
 }
 
 fn served_id(mesh: &Mesh, name: &str) -> InstanceId {
@@ -67,22 +67,22 @@ fn served_id(mesh: &Mesh, name: &str) -> InstanceId {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handler_that_never_ends_is_left_behind_after_the_limit() {
-    let nodes = Nodes::new(2).await;
-    let stuck = endpoint::<(), ()>(nodes.b(), "stuck").serve_stream(|()| async {
+async fn leave_aborts_stuck_handlers_after_timeout() {
+    let cluster = TestCluster::new(2).await;
+    let stuck = endpoint::<(), ()>(cluster.b(), "stuck").serve_stream(|()| async {
         Ok(emit(|out| async move {
             out.send(()).await?;
             std::future::pending().await
         }))
     });
     let _stuck = stuck.unwrap();
-    let client = endpoint::<(), ()>(nodes.a(), "stuck").client();
-    ready(&client, 1).await;
-    let mut answers = client.stream(&()).await.unwrap();
-    assert_eq!(answers.next().await, Some(Ok(())));
-    within("it leaves all the same", nodes.b().leave_within(Duration::from_millis(200))).await;
-    let broken = within("the stream ends", answers.next()).await.unwrap().unwrap_err();
-    assert!(matches!(broken, CallError::Request(RequestFault::Broken(_))), "{broken}");
-    assert!(broken.may_have_acted());
-    nodes.leave().await;
+    let client = endpoint::<(), ()>(cluster.a(), "stuck").client();
+    wait_for_instances(&client, 1).await;
+    let mut responses = client.stream(&()).await.unwrap();
+    assert_eq!(responses.next().await, Some(Ok(())));
+    with_timeout("node leaves", cluster.b().leave_with_timeout(Duration::from_millis(200))).await;
+    let broken = with_timeout("the stream ends", responses.next()).await.unwrap().unwrap_err();
+    assert!(matches!(broken, CallError::Request(RequestError::Broken(_))), "{broken}");
+    assert!(broken.may_have_executed());
+    cluster.leave().await;
 }

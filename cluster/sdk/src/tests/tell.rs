@@ -1,4 +1,4 @@
-//! Messages to remote actors that nobody waits for.
+//! Tests for one-way messages to remote actors.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -7,47 +7,47 @@ use tokio::sync::Semaphore;
 
 use super::*;
 
-/// Notes what it is told, when it is let.
-struct Slow {
-    heard: Arc<Mutex<Vec<u32>>>,
-    lets: Arc<Semaphore>,
+/// Records one message per semaphore permit.
+struct SlowActor {
+    received: Arc<Mutex<Vec<u32>>>,
+    permits: Arc<Semaphore>,
 }
 
-impl Actor for Slow {
+impl Actor for SlowActor {
     type Request = u32;
     type Reply = Option<String>;
 
-    async fn handle(&mut self, number: u32) -> Result<Option<String>, Fault> {
-        assert!(number != u32::MAX, "asked to die");
-        if let Ok(permit) = self.lets.acquire().await {
+    async fn handle(&mut self, number: u32) -> Result<Option<String>, RpcError> {
+        assert!(number != u32::MAX, "injected panic");
+        if let Ok(permit) = self.permits.acquire().await {
             permit.forget();
         }
-        self.heard.lock().unwrap().push(number);
+        self.received.lock().unwrap().push(number);
         Ok(current_call().and_then(|call| call.context.baggage.get("user").map(str::to_owned)))
     }
 }
 
-async fn spawn(nodes: &Nodes, lets: usize) -> (RemoteActor<Slow>, Arc<Mutex<Vec<u32>>>, Arc<Semaphore>) {
-    let (heard, lets) = (Arc::<Mutex<Vec<u32>>>::default(), Arc::new(Semaphore::new(lets)));
-    let (for_actor, let_actor) = (heard.clone(), lets.clone());
-    let make = move || Slow { heard: for_actor.clone(), lets: let_actor.clone() };
-    nodes.b().spawn("slow", Restart::Permanent, make).await.unwrap();
-    (nodes.a().actor_on(nodes.b().node(), "slow").unwrap(), heard, lets)
+async fn spawn(cluster: &TestCluster, permits: usize) -> (RemoteActor<SlowActor>, Arc<Mutex<Vec<u32>>>, Arc<Semaphore>) {
+    let (received, permits) = (Arc::<Mutex<Vec<u32>>>::default(), Arc::new(Semaphore::new(permits)));
+    let (actor_received, actor_permits) = (received.clone(), permits.clone());
+    let make = move || SlowActor { received: actor_received.clone(), permits: actor_permits.clone() };
+    cluster.b().spawn("slow", Restart::Permanent, make).await.unwrap();
+    (cluster.a().actor_on(cluster.b().node(), "slow").unwrap(), received, permits)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_told_arrives_in_order_and_a_slow_actor_fills_a_bounded_outbox() {
-    let nodes = Nodes::new(2).await;
-    let (slow, heard, lets) = spawn(&nodes, 0).await;
-    // One in the actor's hands, its mailbox, the stream's window and the outbox: then it is full.
-    let mut told = 0;
+async fn messages_arrive_in_order_and_outbox_is_bounded() {
+    let cluster = TestCluster::new(2).await;
+    let (slow, received, permits) = spawn(&cluster, 0).await;
+    // Total capacity: the message being handled, the mailbox, the stream window and the outbox.
+    let mut sent = 0;
     let fill = async {
         loop {
-            match slow.tell(&told) {
-                Ok(()) => told += 1,
+            match slow.send(&sent) {
+                Ok(()) => sent += 1,
                 Err(error) => {
-                    assert_eq!((&error, error.advice()), (&TellError::Full, Advice::RetryAfter(100)));
-                    if told >= 2_112 {
+                    assert_eq!((&error, error.advice()), (&SendError::Full, RetryAdvice::RetryAfter(100)));
+                    if sent >= 2_112 {
                         break;
                     }
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -55,88 +55,88 @@ async fn what_is_told_arrives_in_order_and_a_slow_actor_fills_a_bounded_outbox()
             }
         }
     };
-    within("the outbox is full", fill).await;
-    assert!(told <= 2_200, "{told} messages wait");
-    lets.add_permits(10_000);
-    until("all were heard", || heard.lock().unwrap().len() == told as usize).await;
-    assert_eq!(*heard.lock().unwrap(), (0..told).collect::<Vec<_>>());
-    nodes.leave().await;
+    with_timeout("the outbox is full", fill).await;
+    assert!(sent <= 2_200, "{sent} messages queued");
+    permits.add_permits(10_000);
+    wait_until("all messages arrive", || received.lock().unwrap().len() == sent as usize).await;
+    assert_eq!(*received.lock().unwrap(), (0..sent).collect::<Vec<_>>());
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_reaches_the_next_life_of_its_actor() {
-    let nodes = Nodes::new(2).await;
-    let (slow, heard, _lets) = spawn(&nodes, 1_000).await;
-    slow.ask(&u32::MAX).await.unwrap_err();
-    // What is told while it dies may be lost with it: at most once. What is told to the next life arrives.
-    let row = || nodes.b().book().snapshot().into_iter().find(|row| row.path == "programs/slow").unwrap();
-    until("its next life runs", || row().restarts == 1 && row().state.label() == "running").await;
+async fn messages_reach_a_restarted_actor() {
+    let cluster = TestCluster::new(2).await;
+    let (slow, received, _permits) = spawn(&cluster, 1_000).await;
+    slow.call(&u32::MAX).await.unwrap_err();
+    // Messages sent during the crash may be lost, so wait for the restart.
+    let row = || cluster.b().actor_registry().snapshot().into_iter().find(|row| row.path == "programs/slow").unwrap();
+    wait_until("actor restarts", || row().restarts == 1 && row().state.label() == "running").await;
     for number in 0..10 {
-        slow.tell(&number).unwrap();
+        slow.send(&number).unwrap();
     }
-    until("all were heard", || heard.lock().unwrap().len() == 10).await;
-    nodes.leave().await;
+    wait_until("all messages arrive", || received.lock().unwrap().len() == 10).await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_arrive_is_told_as_such() {
-    let nodes = Nodes::new(2).await;
-    let (slow, _heard, _lets) = spawn(&nodes, 1_000).await;
-    let nobody = nodes.a().actor_on::<Slow>(nodes.b().node(), "nobody").unwrap();
-    // The first one finds it out.
-    nobody.tell(&1).unwrap();
-    let refused = async {
+async fn send_fails_for_missing_actor_or_dead_node() {
+    let cluster = TestCluster::new(2).await;
+    let (slow, _received, _permits) = spawn(&cluster, 1_000).await;
+    let missing = cluster.a().actor_on::<SlowActor>(cluster.b().node(), "missing").unwrap();
+    // The first send succeeds, because the failure is detected asynchronously.
+    missing.send(&1).unwrap();
+    let rejection = async {
         loop {
-            match nobody.tell(&2) {
+            match missing.send(&2) {
                 Ok(()) => tokio::time::sleep(Duration::from_millis(1)).await,
                 Err(error) => return error,
             }
         }
     };
-    let refused = within("a refusal", refused).await;
-    assert_eq!(refused.to_string(), "no actor \"nobody\" runs on b");
-    let node = nodes.b().node().clone();
-    kill(nodes.b()).await;
-    until("b is down", || nodes.a().snapshot().node(&node).is_none()).await;
-    let down = slow.tell(&1).unwrap_err();
-    assert_eq!(down, TellError::Directory(DirectoryFault::Down(node)));
-    assert_eq!(down.advice(), Advice::RetryElsewhere);
-    within("nothing is on its way any more", crate::server::drain::DrainState::of(nodes.a()).outgoing().empty()).await;
-    nodes.leave().await;
+    let rejection = with_timeout("send fails", rejection).await;
+    assert_eq!(rejection.to_string(), "actor \"missing\" not found on node b");
+    let node = cluster.b().node().clone();
+    kill(cluster.b()).await;
+    wait_until("b is down", || cluster.a().snapshot().node(&node).is_none()).await;
+    let down = slow.send(&1).unwrap_err();
+    assert_eq!(down, SendError::Directory(DirectoryError::Down(node)));
+    assert_eq!(down.advice(), RetryAdvice::RetryElsewhere);
+    with_timeout("outboxes are empty", crate::server::drain::DrainState::from_mesh(cluster.a()).outgoing().wait_idle()).await;
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_leaves_delivers_what_was_told() {
-    let nodes = Nodes::new(2).await;
-    let (slow, heard, _lets) = spawn(&nodes, 10_000).await;
+async fn leave_flushes_outboxes() {
+    let cluster = TestCluster::new(2).await;
+    let (slow, received, _permits) = spawn(&cluster, 10_000).await;
     for number in 0..500 {
-        slow.tell(&number).unwrap();
+        slow.send(&number).unwrap();
     }
-    nodes.a().leave().await;
-    until("all were heard", || heard.lock().unwrap().len() == 500).await;
-    assert_eq!(slow.tell(&1), Err(TellError::Closed));
-    nodes.leave().await;
+    cluster.a().leave().await;
+    wait_until("all messages arrive", || received.lock().unwrap().len() == 500).await;
+    assert_eq!(slow.send(&1), Err(SendError::Closed));
+    cluster.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_carries_the_context_of_the_call_it_was_sent_in() {
-    let nodes = Nodes::new(2).await;
-    let seen = Arc::<Mutex<Option<Option<String>>>>::default();
-    let noted = seen.clone();
-    let make = move || Listener(noted.clone());
-    nodes.b().spawn("listener", Restart::Permanent, make).await.unwrap();
-    let listener = nodes.a().actor_on::<Listener>(nodes.b().node(), "listener").unwrap();
-    let served = endpoint::<(), ()>(nodes.a(), "relay").serve(move |()| {
-        let told = listener.tell(&()).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()));
-        async move { told }
+async fn messages_carry_the_call_context() {
+    let cluster = TestCluster::new(2).await;
+    let observed_user = Arc::<Mutex<Option<Option<String>>>>::default();
+    let actor_user = observed_user.clone();
+    let make = move || Listener(actor_user.clone());
+    cluster.b().spawn("listener", Restart::Permanent, make).await.unwrap();
+    let listener = cluster.a().actor_on::<Listener>(cluster.b().node(), "listener").unwrap();
+    let served = endpoint::<(), ()>(cluster.a(), "relay").serve(move |()| {
+        let sent = listener.send(&()).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()));
+        async move { sent }
     });
     let _served = served.unwrap();
-    let relay = endpoint::<(), ()>(nodes.a(), "relay").client();
+    let relay = endpoint::<(), ()>(cluster.a(), "relay").client();
     let relay = relay.context(|context| context.baggage.set("user", "Ada").unwrap());
     relay.unary(&()).await.unwrap();
-    until("it was told", || seen.lock().unwrap().is_some()).await;
-    assert_eq!(*seen.lock().unwrap(), Some(Some("Ada".to_owned())));
-    nodes.leave().await;
+    wait_until("message arrives", || observed_user.lock().unwrap().is_some()).await;
+    assert_eq!(*observed_user.lock().unwrap(), Some(Some("Ada".to_owned())));
+    cluster.leave().await;
 }
 
 struct Listener(Arc<Mutex<Option<Option<String>>>>);
@@ -145,7 +145,7 @@ impl Actor for Listener {
     type Request = ();
     type Reply = ();
 
-    async fn handle(&mut self, (): ()) -> Result<(), Fault> {
+    async fn handle(&mut self, (): ()) -> Result<(), RpcError> {
         let user = current_call().and_then(|call| call.context.baggage.get("user").map(str::to_owned));
         *self.0.lock().unwrap() = Some(user);
         Ok(())

@@ -1,4 +1,4 @@
-//! Whole nodes in one process: gossip over real sockets, sessions over loopback, the directory above both.
+//! Discovery tests with in-process nodes over loopback sockets.
 
 mod fuzz;
 mod state_machine;
@@ -16,95 +16,94 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::control::Dial;
-use crate::control::Ops;
+use crate::control::SessionDialer;
+use crate::control::OpRegistry;
 use crate::control::SessionStream;
 use crate::control::SessionsHandle;
 use crate::control::control_child;
 use crate::control::hex;
 use crate::control::sessions_child;
-use crate::membership::Claim;
-use crate::membership::ClaimError;
+use crate::membership::NameClaim;
+use crate::membership::NameClaimError;
 use crate::membership::MembershipArgs;
 use crate::membership::MembershipHandle;
 use crate::membership::MembershipView;
-use crate::membership::Proof;
+use crate::membership::TcpProbeResult;
 use crate::membership::Seeds;
-use crate::membership::Visit;
+use crate::membership::TcpProber;
 use crate::membership::bind_pair;
 use crate::membership::claim;
 use crate::membership::membership_child;
 use crate::membership::view_watch;
 use crate::security::ClusterKey;
-use crate::security::Keys;
-use crate::supervision::ActorBook;
-use crate::supervision::Policy;
+use crate::security::LiveKeyRing;
+use crate::supervision::ActorRegistry;
+use crate::supervision::RestartPolicy;
 use crate::supervision::SupervisorHandle;
 
-const WAIT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const CLUSTER: &str = "test";
 
-struct Site {
+struct TestNode {
     node: NodeId,
     incarnation: Incarnation,
     address: SocketAddr,
     directory: DirectoryHandle,
     membership: MembershipHandle,
     view: Arc<tokio::sync::watch::Sender<Arc<MembershipView>>>,
-    book: ActorBook,
+    registry: ActorRegistry,
     root: SupervisorHandle,
-    _accepting: JoinSet<()>,
+    _accept_tasks: JoinSet<()>,
 }
 
-/// What a node is started with.
-struct Setup<'a> {
+struct TestNodeConfig<'a> {
     name: &'a str,
     seeds: Vec<String>,
     data_dir: PathBuf,
     key: u8,
-    /// Advertises a port that is forwarded to its own.
+    /// Whether to advertise a forwarded port instead of the bound one.
     forwarded: bool,
 }
 
-impl Setup<'_> {
-    fn keys(&self) -> Keys {
-        Keys::from(&ClusterKey::from_bytes([self.key; 32]))
+impl TestNodeConfig<'_> {
+    fn keys(&self) -> LiveKeyRing {
+        LiveKeyRing::from(&ClusterKey::from_bytes([self.key; 32]))
     }
 }
 
-fn setup<'a>(name: &'a str, seeds: &[&Site], data_dir: &tempfile::TempDir) -> Setup<'a> {
+fn config<'a>(name: &'a str, seeds: &[&TestNode], data_dir: &tempfile::TempDir) -> TestNodeConfig<'a> {
     let seeds = seeds.iter().map(|seed| seed.address.to_string()).collect();
-    Setup { name, seeds, data_dir: data_dir.path().join(name), key: 7, forwarded: false }
+    TestNodeConfig { name, seeds, data_dir: data_dir.path().join(name), key: 7, forwarded: false }
 }
 
-async fn start(setup: Setup<'_>) -> Result<Site, ClaimError> {
-    let node = NodeId::new(setup.name).unwrap();
+async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
+    let node = NodeId::new(config.name).unwrap();
     let (listener, socket) = bind_pair("127.0.0.1:0".parse().unwrap())?;
-    let mut accepting = JoinSet::new();
+    let mut accept_tasks = JoinSet::new();
     let bound = listener.local_addr()?;
-    let address = if setup.forwarded { forward(bound, &mut accepting) } else { bound };
-    let sources = Seeds::new(&setup.seeds).unwrap();
+    let address = if config.forwarded { forward(bound, &mut accept_tasks) } else { bound };
+    let sources = Seeds::new(&config.seeds).unwrap();
     let seeds = sources.resolve().await;
-    let keys = setup.keys();
-    let incarnation = claim(Claim {
+    let keys = config.keys();
+    let incarnation = claim(NameClaim {
         socket: &socket,
         keys: &keys,
         cluster: CLUSTER,
         seeds: &seeds,
         node: &node,
         address,
-        data_dir: &setup.data_dir,
+        data_dir: &config.data_dir,
     })
     .await?;
-    let (ops, book, membership, view) =
-        (Ops::default(), ActorBook::default(), MembershipHandle::default(), view_watch());
-    let root = SupervisorHandle::root(book.clone(), Policy::default()).await.unwrap();
-    let directory = DirectoryHandle::new(first_record(&node, incarnation, address));
+    let (ops, registry, membership, view) =
+        (OpRegistry::default(), ActorRegistry::default(), MembershipHandle::default(), view_watch());
+    let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default()).await.unwrap();
+    let directory = DirectoryHandle::new(initial_record(&node, incarnation, address));
     let sessions = SessionsHandle::new(node.clone(), incarnation, ops.clone(), directory.watch());
     root.add(sessions_child(&sessions, hex(b"cookie"), dial())).await.unwrap();
     root.add(control_child(&sessions)).await.unwrap();
-    let (caller, membership_too) = (sessions.caller(), membership.clone());
-    let args = DirectoryArgs { view: view.subscribe(), membership: membership_too, caller, ops: ops.clone() };
+    let (caller, directory_membership) = (sessions.caller(), membership.clone());
+    let args = DirectoryArgs { view: view.subscribe(), membership: directory_membership, caller, ops: ops.clone() };
     root.add(directory_child(&directory, args)).await.unwrap();
     let args = MembershipArgs {
         node: node.clone(),
@@ -115,35 +114,35 @@ async fn start(setup: Setup<'_>) -> Result<Site, ClaimError> {
         cluster: CLUSTER.into(),
         seeds: sources,
         view: view.clone(),
-        directory: Arc::new(directory.clone()),
+        listener: Arc::new(directory.clone()),
         caller: sessions.caller(),
-        visit: visit(),
+        tcp_prober: tcp_probe(),
         ops,
     };
     root.add(membership_child(&membership, args)).await.unwrap();
-    accept(TcpListener::from_std(listener)?, sessions, &mut accepting);
-    Ok(Site { node, incarnation, address, directory, membership, view, book, root, _accepting: accepting })
+    accept(TcpListener::from_std(listener)?, sessions, &mut accept_tasks);
+    Ok(TestNode { node, incarnation, address, directory, membership, view, registry, root, _accept_tasks: accept_tasks })
 }
 
-fn first_record(node: &NodeId, incarnation: Incarnation, address: SocketAddr) -> NodeRecord {
+fn initial_record(node: &NodeId, incarnation: Incarnation, address: SocketAddr) -> NodeRecord {
     let (roles, software) = (vec!["worker".into()], "test".into());
     NodeRecord { roles, software, ..NodeRecord::new(node.clone(), incarnation, address) }
 }
 
-fn dial() -> Dial {
+fn dial() -> SessionDialer {
     Arc::new(|_node, address| {
         Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as SessionStream) })
     })
 }
 
-/// Without TLS whoever answers at the address is taken for the member.
-fn visit() -> Visit {
-    Arc::new(|peer, _look| {
+/// Without TLS, any listener at the address counts as the member.
+fn tcp_probe() -> TcpProber {
+    Arc::new(|peer, _probe| {
         Box::pin(async move {
             match TcpStream::connect(peer.address).await {
-                Ok(_) => Some(Proof::Alive),
-                Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => Some(Proof::Refused),
-                Err(_) => Some(Proof::Silent),
+                Ok(_) => Some(TcpProbeResult::Alive),
+                Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => Some(TcpProbeResult::Refused),
+                Err(_) => Some(TcpProbeResult::NoResponse),
             }
         })
     })
@@ -157,7 +156,7 @@ fn accept(listener: TcpListener, sessions: SessionsHandle, tasks: &mut JoinSet<(
     });
 }
 
-/// Opens a port whose datagrams and connections end at `inner`, as a NAT does; its address.
+/// Forwards UDP and TCP to `inner`, like a NAT, and returns the external address.
 fn forward(inner: SocketAddr, tasks: &mut JoinSet<()>) -> SocketAddr {
     let (listener, socket) = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
     let outer = listener.local_addr().unwrap();
@@ -179,205 +178,205 @@ fn forward(inner: SocketAddr, tasks: &mut JoinSet<()>) -> SocketAddr {
     outer
 }
 
-/// Waits until the site's snapshot satisfies `wanted`; how long it took.
-async fn until(site: &Site, what: &str, wanted: impl FnMut(&Arc<Snapshot>) -> bool) -> Duration {
+/// Waits until the snapshot satisfies `condition` and returns the elapsed time.
+async fn wait_for(member: &TestNode, description: &str, condition: impl FnMut(&Arc<Snapshot>) -> bool) -> Duration {
     let started = tokio::time::Instant::now();
-    let mut watch = site.directory.watch();
-    let outcome = tokio::time::timeout(WAIT, watch.wait_for(wanted)).await.map(|seen| seen.is_ok());
-    assert_eq!(outcome, Ok(true), "{}: {what}: {:?}", site.node, site.directory.snapshot());
+    let mut watch = member.directory.watch();
+    let outcome = tokio::time::timeout(TIMEOUT, watch.wait_for(condition)).await.map(|result| result.is_ok());
+    assert_eq!(outcome, Ok(true), "{}: {description}: {:?}", member.node, member.directory.snapshot());
     started.elapsed()
 }
 
-/// Whether all of `nodes` are listed with their records.
-fn complete(snapshot: &Snapshot, nodes: &[&Site]) -> bool {
+/// Returns whether exactly `nodes` are listed, all alive and with their records.
+fn has_exact_members(snapshot: &Snapshot, nodes: &[&TestNode]) -> bool {
     snapshot.nodes.len() == nodes.len()
-        && nodes.iter().all(|site| {
-            snapshot.node(&site.node).is_some_and(|view| {
-                view.record.incarnation == site.incarnation && view.record.version > 0 && view.state == NodeState::Alive
+        && nodes.iter().all(|member| {
+            snapshot.node(&member.node).is_some_and(|view| {
+                view.record.incarnation == member.incarnation && view.record.version > 0 && view.state == NodeState::Alive
             })
         })
 }
 
-async fn all_see(sites: &[&Site]) {
-    for site in sites {
-        until(site, "everybody", |snapshot| complete(snapshot, sites)).await;
+async fn wait_for_convergence(members: &[&TestNode]) {
+    for member in members {
+        wait_for(member, "all members", |snapshot| has_exact_members(snapshot, members)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_publishes_is_seen_by_all_within_a_second() {
+async fn published_instance_reaches_all_nodes() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(setup("da", &[], &dir)).await.unwrap();
-    let b = start(setup("db", &[&a], &dir)).await.unwrap();
-    let c = start(setup("dc", &[&a], &dir)).await.unwrap();
-    let sites = [&a, &b, &c];
-    all_see(&sites).await;
+    let a = start(config("da", &[], &dir)).await.unwrap();
+    let b = start(config("db", &[&a], &dir)).await.unwrap();
+    let c = start(config("dc", &[&a], &dir)).await.unwrap();
+    let members = [&a, &b, &c];
+    wait_for_convergence(&members).await;
     let mut slowest = Duration::ZERO;
     for round in 0..3 {
         let endpoint = format!("test/worker/{round}").parse().unwrap();
         let instance = Instance::new(endpoint, InstanceKind::Worker, Lifecycle::Serving);
         c.directory.publish(|record| record.instances.push(instance)).unwrap();
-        for site in &sites {
-            let seen = |snapshot: &Arc<Snapshot>| snapshot.instances(InstanceKind::Worker).count() == round + 1;
-            slowest = slowest.max(until(site, "the instance", seen).await);
+        for member in &members {
+            let is_visible = |snapshot: &Arc<Snapshot>| snapshot.instances(InstanceKind::Worker).count() == round + 1;
+            slowest = slowest.max(wait_for(member, "the instance", is_visible).await);
         }
     }
     println!("an instance is seen by all within {slowest:?}");
     c.membership.leave().await.unwrap();
-    for site in &sites[..2] {
-        let left = until(site, "goodbye", |snapshot| complete(snapshot, &sites[..2])).await;
-        println!("goodbye seen after {left:?}");
+    for member in &members[..2] {
+        let latency = wait_for(member, "graceful leave", |snapshot| has_exact_members(snapshot, &members[..2])).await;
+        println!("leave propagated in {latency:?}");
     }
 }
 
-/// The bar is a second, met with room on a quiet machine; the test waits for states, and says how long they took.
+/// The latency target is 1 s. Latency depends on machine load, so it is printed, not asserted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lif_05_a_step_in_life_is_seen_by_five_nodes_in_a_gossip_round() {
+async fn lifecycle_transitions_reach_five_nodes() {
     let dir = tempfile::tempdir().unwrap();
-    let first = start(setup("ga", &[], &dir)).await.unwrap();
-    let mut sites = vec![first];
+    let first = start(config("ga", &[], &dir)).await.unwrap();
+    let mut members = vec![first];
     for name in ["gb", "gc", "gd", "ge"] {
-        let site = start(setup(name, &[&sites[0]], &dir)).await.unwrap();
-        sites.push(site);
+        let member = start(config(name, &[&members[0]], &dir)).await.unwrap();
+        members.push(member);
     }
-    all_see(&sites.iter().collect::<Vec<_>>()).await;
+    wait_for_convergence(&members.iter().collect::<Vec<_>>()).await;
     let endpoint: starling_ids::EndpointName = "test/worker/run".parse().unwrap();
     let instance = Instance::new(endpoint.clone(), InstanceKind::Worker, Lifecycle::Joining);
-    sites[4].directory.publish(|record| record.instances.push(instance)).unwrap();
+    members[4].directory.publish(|record| record.instances.push(instance)).unwrap();
     let mut slowest = Duration::ZERO;
     for lifecycle in [Lifecycle::Warming, Lifecycle::Serving, Lifecycle::Draining, Lifecycle::Drained, Lifecycle::Gone]
     {
         let published = tokio::time::Instant::now();
-        sites[4].directory.publish(|record| record.instances[0].lifecycle = lifecycle).unwrap();
-        for site in &sites {
-            let seen = |snapshot: &Arc<Snapshot>| {
+        members[4].directory.publish(|record| record.instances[0].lifecycle = lifecycle).unwrap();
+        for member in &members {
+            let is_visible = |snapshot: &Arc<Snapshot>| {
                 let mut instances = snapshot.instances(InstanceKind::Worker);
                 instances.any(|(_, instance)| instance.endpoint == endpoint && instance.lifecycle == lifecycle)
             };
-            until(site, lifecycle.label(), seen).await;
+            wait_for(member, lifecycle.label(), is_visible).await;
         }
         slowest = slowest.max(published.elapsed());
     }
-    println!("a step in life is seen by five nodes within {slowest:?}");
-    let refused = sites[4].directory.publish(|record| record.instances[0].lifecycle = Lifecycle::Serving);
-    assert!(matches!(refused, Err(PublishError::IllegalStep { .. })), "{refused:?}");
+    println!("lifecycle transition reached five nodes within {slowest:?}");
+    let rejected = members[4].directory.publish(|record| record.instances[0].lifecycle = Lifecycle::Serving);
+    assert!(matches!(rejected, Err(PublishError::InvalidTransition { .. })), "{rejected:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mem_09_the_record_of_a_dead_node_is_gone_everywhere_and_stays_gone() {
+async fn dead_node_record_is_removed_permanently() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(setup("va", &[], &dir)).await.unwrap();
-    let b = start(setup("vb", &[&a], &dir)).await.unwrap();
-    let dead = start(setup("vc", &[&a], &dir)).await.unwrap();
-    all_see(&[&a, &b, &dead]).await;
+    let a = start(config("va", &[], &dir)).await.unwrap();
+    let b = start(config("vb", &[&a], &dir)).await.unwrap();
+    let dead = start(config("vc", &[&a], &dir)).await.unwrap();
+    wait_for_convergence(&[&a, &b, &dead]).await;
     assert_eq!(a.directory.down_for(&dead.node), None);
     dead.root.stop_all().await.unwrap();
     let (node, incarnation) = (dead.node.clone(), dead.incarnation);
     drop(dead);
-    // One that joins after the death learns of it from nobody.
-    let late = start(setup("vd", &[&b], &dir)).await.unwrap();
+    // A node that joins after the failure must not list the dead node either.
+    let late = start(config("vd", &[&b], &dir)).await.unwrap();
     let all = [&a, &b, &late];
-    for site in all {
-        until(site, "gone", |snapshot| complete(snapshot, &all)).await;
+    for member in all {
+        wait_for(member, "dead node removed", |snapshot| has_exact_members(snapshot, &all)).await;
     }
-    assert!(a.directory.down_for(&node).is_some(), "down, and not never heard of");
-    // Comparisons between all of them do not bring it back: each has its say at least twice.
+    assert!(a.directory.down_for(&node).is_some(), "dead node should have a tombstone");
+    // Two rounds of updates from every node must not resurrect the record.
     for round in 0..2 {
-        for site in all {
-            site.directory.publish(|record| record.software = format!("round {round}")).unwrap();
+        for member in all {
+            member.directory.publish(|record| record.software = format!("round {round}")).unwrap();
         }
-        for site in all {
-            let told = |snapshot: &Arc<Snapshot>| {
-                complete(snapshot, &all)
+        for member in all {
+            let is_updated = |snapshot: &Arc<Snapshot>| {
+                has_exact_members(snapshot, &all)
                     && snapshot.nodes.iter().all(|view| view.record.software.ends_with(&round.to_string()))
             };
-            until(site, "a round", told).await;
+            wait_for(member, "a round", is_updated).await;
         }
     }
-    assert!(all.iter().all(|site| site.directory.snapshot().node(&node).is_none()), "{node} {incarnation} is back");
+    assert!(all.iter().all(|member| member.directory.snapshot().node(&node).is_none()), "{node} {incarnation} is back");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mem_05_a_killed_node_comes_back_on_another_port_in_its_next_life() {
+async fn killed_node_rejoins_on_new_port_with_next_incarnation() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(setup("ka", &[], &dir)).await.unwrap();
-    let b = start(setup("kb", &[&a], &dir)).await.unwrap();
-    all_see(&[&a, &b]).await;
+    let a = start(config("ka", &[], &dir)).await.unwrap();
+    let b = start(config("kb", &[&a], &dir)).await.unwrap();
+    wait_for_convergence(&[&a, &b]).await;
     b.root.stop_all().await.unwrap();
     drop(b);
-    let again = start(setup("kb", &[&a], &dir)).await.unwrap();
-    assert_eq!(again.incarnation, Incarnation(2));
-    all_see(&[&a, &again]).await;
+    let restarted = start(config("kb", &[&a], &dir)).await.unwrap();
+    assert_eq!(restarted.incarnation, Incarnation(2));
+    wait_for_convergence(&[&a, &restarted]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mem_17_a_lost_data_directory_is_stepped_over() {
-    let (dir, lost) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let a = start(setup("la", &[], &dir)).await.unwrap();
+async fn incarnation_increases_after_data_directory_loss() {
+    let (dir, empty_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let a = start(config("la", &[], &dir)).await.unwrap();
     for expected in 1..4 {
-        let b = start(setup("lb", &[&a], &dir)).await.unwrap();
+        let b = start(config("lb", &[&a], &dir)).await.unwrap();
         assert_eq!(b.incarnation, Incarnation(expected));
-        all_see(&[&a, &b]).await;
+        wait_for_convergence(&[&a, &b]).await;
         b.membership.leave().await.unwrap();
         b.root.stop_all().await.unwrap();
     }
-    let b = start(setup("lb", &[&a], &lost)).await.unwrap();
-    assert_eq!(b.incarnation, Incarnation(4), "above all that the cluster remembers");
-    all_see(&[&a, &b]).await;
+    let b = start(config("lb", &[&a], &empty_dir)).await.unwrap();
+    assert_eq!(b.incarnation, Incarnation(4), "must exceed every incarnation known to the cluster");
+    wait_for_convergence(&[&a, &b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mem_07_a_taken_name_is_refused_at_start_and_the_holder_is_unharmed() {
+async fn duplicate_name_is_rejected_without_affecting_owner() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let a = start(setup("na", &[], &dir)).await.unwrap();
-    let b = start(setup("nb", &[&a], &dir)).await.unwrap();
-    all_see(&[&a, &b]).await;
-    let refused = start(setup("nb", &[&a], &other)).await.map(|site| site.address).expect_err("the name is taken");
-    assert!(refused.to_string().contains("--name"), "{refused}");
-    assert!(complete(&a.directory.snapshot(), &[&a, &b]));
-    assert!(a.view.borrow().outranked.is_none() && b.view.borrow().outranked.is_none());
+    let a = start(config("na", &[], &dir)).await.unwrap();
+    let b = start(config("nb", &[&a], &dir)).await.unwrap();
+    wait_for_convergence(&[&a, &b]).await;
+    let rejected = start(config("nb", &[&a], &other)).await.map(|member| member.address).expect_err("the name is taken");
+    assert!(rejected.to_string().contains("--name"), "{rejected}");
+    assert!(has_exact_members(&a.directory.snapshot(), &[&a, &b]));
+    assert!(a.view.borrow().name_conflict.is_none() && b.view.borrow().name_conflict.is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_membership_or_directory_actor_that_panics_is_back_without_a_trace() {
+async fn membership_and_directory_actors_recover_from_panic() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(setup("pa", &[], &dir)).await.unwrap();
-    let b = start(setup("pb", &[&a], &dir)).await.unwrap();
-    all_see(&[&a, &b]).await;
+    let a = start(config("pa", &[], &dir)).await.unwrap();
+    let b = start(config("pb", &[&a], &dir)).await.unwrap();
+    wait_for_convergence(&[&a, &b]).await;
     for path in ["membership", "directory"] {
-        assert!(b.book.inject_panic(path).await);
-        let restarted = || b.book.snapshot().iter().any(|row| row.path == path && row.restarts > 0);
+        assert!(b.registry.inject_panic(path).await);
+        let restarted = || b.registry.snapshot().iter().any(|row| row.path == path && row.restarts > 0);
         let waiting = async {
             while !restarted() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(WAIT, waiting).await.expect("restarted");
+        tokio::time::timeout(TIMEOUT, waiting).await.expect("restarted");
         b.directory.publish(|record| record.software = path.into()).unwrap();
-        let told = |snapshot: &Arc<Snapshot>| snapshot.node(&b.node).is_some_and(|view| view.record.software == path);
-        let seen = until(&a, "news after the restart", told).await;
-        println!("{path}: news after a panic seen after {seen:?}");
-        all_see(&[&a, &b]).await;
+        let is_updated = |snapshot: &Arc<Snapshot>| snapshot.node(&b.node).is_some_and(|view| view.record.software == path);
+        let latency = wait_for(&a, "update after the restart", is_updated).await;
+        println!("{path}: update after a panic propagated in {latency:?}");
+        wait_for_convergence(&[&a, &b]).await;
     }
     assert_eq!(a.directory.snapshot().node(&b.node).map(|view| view.record.incarnation), Some(b.incarnation));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_the_key_learns_nothing_and_changes_nothing() {
+async fn node_with_wrong_key_stays_isolated() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(setup("xa", &[], &dir)).await.unwrap();
-    let stranger = start(Setup { key: 8, ..setup("xs", &[&a], &dir) }).await.unwrap();
-    let b = start(setup("xb", &[&a], &dir)).await.unwrap();
-    all_see(&[&a, &b]).await;
-    assert_eq!(stranger.directory.snapshot().nodes.len(), 1);
+    let a = start(config("xa", &[], &dir)).await.unwrap();
+    let outsider = start(TestNodeConfig { key: 8, ..config("xs", &[&a], &dir) }).await.unwrap();
+    let b = start(config("xb", &[&a], &dir)).await.unwrap();
+    wait_for_convergence(&[&a, &b]).await;
+    assert_eq!(outsider.directory.snapshot().nodes.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mem_14_an_advertised_address_is_used_for_gossip_and_sessions() {
+async fn advertised_address_is_used_for_gossip_and_sessions() {
     let dir = tempfile::tempdir().unwrap();
-    let a = start(Setup { forwarded: true, ..setup("fwa", &[], &dir) }).await.unwrap();
-    let b = start(Setup { forwarded: true, ..setup("fwb", &[&a], &dir) }).await.unwrap();
-    all_see(&[&a, &b]).await;
-    let seen = a.directory.snapshot().node(&b.node).map(|view| view.record.address);
-    assert_eq!(seen, Some(b.address));
+    let a = start(TestNodeConfig { forwarded: true, ..config("fwa", &[], &dir) }).await.unwrap();
+    let b = start(TestNodeConfig { forwarded: true, ..config("fwb", &[&a], &dir) }).await.unwrap();
+    wait_for_convergence(&[&a, &b]).await;
+    let advertised = a.directory.snapshot().node(&b.node).map(|view| view.record.address);
+    assert_eq!(advertised, Some(b.address));
 }

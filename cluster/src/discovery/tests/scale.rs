@@ -1,7 +1,7 @@
-//! The directory at 500 workers with 20 models each, and at 10,000 nodes: sizes, messages, and what a change costs.
+//! Message sizes and update costs at 500 workers with 20 models each, and at 10,000 nodes.
 //!
-//! Prints what it measures; asserts bounds that do not depend on the machine. The long ones are run by hand:
-//! `cargo test --release -p starling-cluster --lib discovery::scale -- --ignored --nocapture`.
+//! Only machine-independent bounds are asserted. Run the large cases with `cargo test --release -p
+//! starling-cluster --lib discovery::tests::scale -- --ignored --nocapture`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,111 +9,111 @@ use std::time::Instant;
 
 use starling_ids::Incarnation;
 
-use super::state_machine::Net;
+use super::state_machine::SimNetwork;
 use super::state_machine::members;
 use super::state_machine::name;
 use super::state_machine::record;
 use crate::discovery::*;
-use crate::membership::Rumour;
-use crate::membership::place;
+use crate::membership::RecordBroadcast;
+use crate::membership::address_hash;
 
 /// Bytes of user data in one gossip packet.
-const PACKET: usize = 1_300;
+const PACKET_BYTES: usize = 1_300;
 
 #[test]
-fn mem_18_a_record_of_20_models_has_a_vital_part_of_two_packets_and_small_changes_fit_one_packet_ten_times() {
-    let own = OwnRecord::new(record(name(499), 1, 1, 20));
-    let whole = rmp_serde::to_vec(&Patch::whole(&own.get(), 0)).expect("encodes").len();
-    let vital = rmp_serde::to_vec(&Patch::vital(&own.get())).expect("encodes").len();
-    let before = own.get();
-    own.update(|record| record.instances[3].lifecycle = Lifecycle::Draining).expect("legal");
-    let (now, delta) = own.news();
-    let one = rmp_serde::to_vec(&Patch::whole(&now, before.version)).expect("encodes").len();
-    let (node, incarnation, version) = (name(499), Incarnation(u64::MAX), now.version);
-    let rumour = Rumour { node, incarnation, place: u32::MAX, version, delta, teller: None };
-    let rumour = rmp_serde::to_vec(&rumour).expect("encodes").len();
-    println!("20 instances: whole {whole} B, vital {vital} B, one changed instance {one} B, its rumour {rumour} B");
-    assert!(vital < 2 * PACKET && vital * 3 < whole * 2, "{vital} of {whole}");
-    assert!(one < 400 && rumour * 10 < PACKET, "{one}, {rumour}");
+fn summary_and_delta_sizes_are_bounded() {
+    let local = LocalRecord::new(record(name(499), 1, 1, 20));
+    let full_bytes = rmp_serde::to_vec(&RecordPatch::full(&local.get(), 0)).expect("encodes").len();
+    let summary_bytes = rmp_serde::to_vec(&RecordPatch::summary(&local.get())).expect("encodes").len();
+    let before = local.get();
+    local.update(|record| record.instances[3].lifecycle = Lifecycle::Draining).expect("legal");
+    let (updated, delta) = local.get_with_delta();
+    let diff_bytes = rmp_serde::to_vec(&RecordPatch::full(&updated, before.version)).expect("encodes").len();
+    let (node, incarnation, version) = (name(499), Incarnation(u64::MAX), updated.version);
+    let broadcast = RecordBroadcast { node, incarnation, addr_hash: u32::MAX, version, delta, sender: None };
+    let broadcast = rmp_serde::to_vec(&broadcast).expect("encodes").len();
+    println!("20 instances: full {full_bytes} B, summary {summary_bytes} B, one-instance diff {diff_bytes} B, broadcast {broadcast} B");
+    assert!(summary_bytes < 2 * PACKET_BYTES && summary_bytes * 3 < full_bytes * 2, "{summary_bytes} of {full_bytes}");
+    assert!(diff_bytes < 400 && broadcast * 10 < PACKET_BYTES, "{diff_bytes}, {broadcast}");
 }
 
 #[test]
-fn mem_18_a_newcomer_among_40_workers_of_20_models_has_the_vital_parts_first() {
-    newcomer(40, 20);
+fn join_with_40_workers_fetches_summaries_first() {
+    measure_join(40, 20);
 }
 
 #[test]
 #[ignore = "large: run by hand in release"]
-fn mem_18_a_newcomer_among_500_workers_of_20_models() {
-    newcomer(500, 20);
+fn join_with_500_workers_of_20_models() {
+    measure_join(500, 20);
 }
 
-/// Everybody knows everybody but the last, who then joins.
-fn newcomer(workers: usize, instances: usize) {
-    let mut net = Net::new(workers + 1, instances, 11, 0.0);
-    let all = members((0..workers).map(|at| (name(at), 1)));
-    for at in 0..workers {
-        net.engines[at].set_members(&all, Duration::ZERO);
+/// Adds one node to a converged cluster.
+fn measure_join(workers: usize, instances: usize) {
+    let mut net = SimNetwork::new(workers + 1, instances, 11, 0.0);
+    let all = members((0..workers).map(|index| (name(index), 1)));
+    for index in 0..workers {
+        net.machines[index].set_members(&all, Duration::ZERO);
         for other in 0..workers {
-            net.know(at, other);
+            net.seed_record(index, other);
         }
     }
     (net.messages, net.bytes, net.largest) = (0, 0, 0);
     net.join(workers);
-    let vital = net.until(Duration::from_secs(60), "vital parts", |net| {
-        let core = net.engines[workers].core();
-        (0..workers).all(|at| core.record(&name(at)).is_some())
+    let summary_latency = net.run_until(Duration::from_secs(60), "summaries", |net| {
+        let store = net.machines[workers].store();
+        (0..workers).all(|index| store.record(&name(index)).is_some())
     });
     let (messages, bytes) = (net.messages, net.bytes);
-    println!("{workers} x {instances}: vital parts after {vital:?}: {messages} messages, {bytes} B");
-    let rest = net.until(Duration::from_secs(60), "everything", Net::agreed);
-    let busiest = net.served.values().max().copied().unwrap_or_default();
+    println!("{workers} x {instances}: summaries after {summary_latency:?}: {messages} messages, {bytes} B");
+    let details_latency = net.run_until(Duration::from_secs(60), "full records", SimNetwork::is_converged);
+    let busiest = net.response_bytes.values().max().copied().unwrap_or_default();
     println!(
-        "{workers} x {instances}: all of it {rest:?} later: {} messages, {} B, the largest {} B, the busiest node sent {busiest} B",
+        "{workers} x {instances}: full records {details_latency:?} later: {} messages, {} B, largest {} B, busiest node sent {busiest} B",
         net.messages, net.bytes, net.largest
     );
-    assert!(vital + rest < Duration::from_secs(10), "ready within ten seconds");
-    assert!(net.largest <= PATCHES_BYTES_MAX + 8 * 1024, "one message of {} bytes", net.largest);
+    assert!(summary_latency + details_latency < Duration::from_secs(10), "ready within ten seconds");
+    assert!(net.largest <= MAX_PULL_RESPONSE_BYTES + 8 * 1024, "one message of {} bytes", net.largest);
 }
 
 #[test]
 #[ignore = "measures time: run by hand in release"]
-fn what_a_change_costs_at_10_000_nodes() {
+fn update_cost_at_10_000_nodes() {
     let nodes = 10_000;
-    let own = Arc::new(record(name(nodes), 1, 1, 0));
-    let mut engine = DirectoryEngine::new(own, 1, Duration::ZERO);
-    let all = members((0..nodes).map(|at| (name(at), 1)));
-    let begin = Instant::now();
-    engine.set_members(&all, Duration::ZERO);
-    println!("10,000 members at once: {:?}", begin.elapsed());
-    let mut core = DirectoryCore::new(Arc::new(record(name(nodes), 1, 1, 0)));
-    core.set_members(&all);
-    let begin = Instant::now();
-    for at in 0..nodes {
-        core.offer(Patch::whole(&record(name(at), 1, 1, 20), 0)).expect("news");
+    let local = Arc::new(record(name(nodes), 1, 1, 0));
+    let mut machine = DirectoryStateMachine::new(local, 1, Duration::ZERO);
+    let all = members((0..nodes).map(|index| (name(index), 1)));
+    let start = Instant::now();
+    machine.set_members(&all, Duration::ZERO);
+    println!("10,000 members at once: {:?}", start.elapsed());
+    let mut store = RecordStore::new(Arc::new(record(name(nodes), 1, 1, 0)));
+    store.set_members(&all);
+    let start = Instant::now();
+    for index in 0..nodes {
+        store.apply_patch(RecordPatch::full(&record(name(index), 1, 1, 20), 0)).expect("patch applies");
     }
-    println!("10,000 records of 20 instances taken: {:?}", begin.elapsed());
-    let begin = Instant::now();
+    println!("applied 10,000 records of 20 instances: {:?}", start.elapsed());
+    let start = Instant::now();
     for _ in 0..100 {
-        core.set_members(&all);
+        store.set_members(&all);
     }
-    println!("a member list without a change: {:?}", begin.elapsed() / 100);
-    let begin = Instant::now();
-    let snapshots: Vec<Snapshot> = (0..100).map(|_| core.snapshot()).collect();
-    println!("a snapshot: {:?}, at most every {COALESCE:?}", begin.elapsed() / 100);
+    println!("a member list without a change: {:?}", start.elapsed() / 100);
+    let start = Instant::now();
+    let snapshots: Vec<Snapshot> = (0..100).map(|_| store.snapshot()).collect();
+    println!("a snapshot: {:?}, at most every {COALESCE_INTERVAL:?}", start.elapsed() / 100);
     drop(snapshots);
-    let changes = vec![SmallChange::Lifecycle(endpoint_hash(&super::state_machine::endpoint(3)), Lifecycle::Draining)];
-    let begin = Instant::now();
+    let changes = vec![InstanceChange::Lifecycle(endpoint_hash(&super::state_machine::endpoint(3)), Lifecycle::Draining)];
+    let start = Instant::now();
     for version in 2..1_002 {
-        let delta = Some(RecordDelta { since: 1, changes: changes.clone() });
-        let (node, incarnation, place) = (name(77), Incarnation(1), place(all[&name(77)].address));
-        let told = Rumour { node, incarnation, place, version, delta, teller: None };
-        assert_eq!(core.hear(&told), Heard::Applied);
+        let delta = Some(RecordDelta { base_version: 1, changes: changes.clone() });
+        let (node, incarnation, address_hash) = (name(77), Incarnation(1), address_hash(all[&name(77)].address));
+        let broadcast = RecordBroadcast { node, incarnation, addr_hash: address_hash, version, delta, sender: None };
+        assert_eq!(store.on_broadcast(&broadcast), BroadcastOutcome::Applied);
     }
-    println!("a lifecycle change taken: {:?}", begin.elapsed() / 1_000);
-    let ask = rmp_serde::to_vec(&Ask::Root(core.tally().root())).expect("encodes").len();
-    let sums = rmp_serde::to_vec(&Told::Sums(core.tally().sums().to_vec())).expect("encodes").len();
-    let (page, _) = core.tally().entries(&[7], None, ENTRIES_MAX);
-    let page = rmp_serde::to_vec(&Told::Entries(page, false)).expect("encodes").len();
-    println!("comparison: nothing new {ask} B, sums {sums} B, one differing bucket {page} B");
+    println!("applied one lifecycle change: {:?}", start.elapsed() / 1_000);
+    let root_bytes = rmp_serde::to_vec(&DirectoryRequest::CompareRoot(store.digest().root())).expect("encodes").len();
+    let sums = rmp_serde::to_vec(&DirectoryResponse::BucketSums(store.digest().sums().to_vec())).expect("encodes").len();
+    let (page, _) = store.digest().entries(&[7], None, MAX_DIGEST_ENTRIES);
+    let page = rmp_serde::to_vec(&DirectoryResponse::Entries(page, false)).expect("encodes").len();
+    println!("anti-entropy: root {root_bytes} B, checksums {sums} B, one differing bucket {page} B");
 }

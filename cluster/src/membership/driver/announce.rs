@@ -1,6 +1,4 @@
-//! To whom the driver announces itself without being asked: seeds that are no members, and members that are down.
-//!
-//! Called by each tick of the driver. Pure. Bounds: [`DOWN_AT_ONCE`] down members a round; every seed.
+//! Periodic announcements to down members and to seeds that are not active members.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -11,14 +9,14 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::membership::Identity;
-use crate::membership::message::present;
+use crate::membership::message::is_active;
 
-/// Period of both announcements while this node knows nobody.
-const ALONE: Duration = Duration::from_secs(1);
-/// Period of both in company. A seed that came back under another name does not know whom to ask: it is
-/// found by this.
-const IN_COMPANY: Duration = Duration::from_secs(5);
-const DOWN_AT_ONCE: usize = 3;
+/// Announcement interval while this node has no peers.
+const ISOLATED_INTERVAL: Duration = Duration::from_secs(1);
+/// Announcement interval after joining. Rediscovers a seed that restarted under another name and
+/// knows no peers.
+const JOINED_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_DOWN_TARGETS: usize = 3;
 
 /// Schedules the periodic announcements that join a cluster and heal partitions.
 pub(super) struct Announcer {
@@ -29,7 +27,7 @@ pub(super) struct Announcer {
 
 impl Announcer {
     pub(super) fn new(now: Duration) -> Self {
-        Self { seeds: Vec::new(), next_seeds: now, next_down: now + ALONE }
+        Self { seeds: Vec::new(), next_seeds: now, next_down: now + ISOLATED_INTERVAL }
     }
 
     pub(super) fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
@@ -44,7 +42,8 @@ impl Announcer {
         self.next_down = at;
     }
 
-    /// Returns the targets that are due: seeds that are not live members, then a random sample of down members.
+    /// Returns the targets that are due: seeds that are not live members, then a random sample of
+    /// down members.
     pub(super) fn poll<'a, I: Iterator<Item = &'a Member<Identity>>>(
         &mut self,
         members: impl Fn() -> I,
@@ -52,22 +51,22 @@ impl Announcer {
         rng: &mut StdRng,
         now: Duration,
     ) -> Vec<Identity> {
-        let period = if alone { ALONE } else { IN_COMPANY };
+        let period = if alone { ISOLATED_INTERVAL } else { JOINED_INTERVAL };
         let mut targets = Vec::new();
         if now >= self.next_seeds {
             self.next_seeds = now + period;
             let mut seeds: BTreeSet<SocketAddr> = self.seeds.iter().copied().collect();
             if !seeds.is_empty() {
-                for member in members().filter(|member| present(member.state())) {
+                for member in members().filter(|member| is_active(member.state())) {
                     seeds.remove(&member.id().address());
                 }
             }
-            targets.extend(seeds.into_iter().map(Identity::whoever));
+            targets.extend(seeds.into_iter().map(Identity::wildcard));
         }
         if now >= self.next_down {
             self.next_down = now + period;
-            let mut down: Vec<_> = members().filter(|member| !present(member.state())).map(Member::id).collect();
-            while down.len() > DOWN_AT_ONCE {
+            let mut down: Vec<_> = members().filter(|member| !is_active(member.state())).map(Member::id).collect();
+            while down.len() > MAX_DOWN_TARGETS {
                 down.swap_remove(rng.random_range(0..down.len()));
             }
             targets.extend(down.into_iter().cloned());

@@ -1,6 +1,4 @@
-//! What the driver shows of members and asks of its owner.
-//!
-//! Read by the gossip thread, the directory and the simulation. Types only.
+//! Output types of the SWIM driver.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,92 +7,93 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
 use crate::membership::Identity;
-use crate::membership::message::Rumour;
+use crate::membership::message::RecordBroadcast;
 
-/// A member other than this node, as gossip sees it.
+/// Gossip state of a remote member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberView {
-    /// Who.
+    /// Node name.
     pub node: NodeId,
-    /// In which life.
+    /// Boot counter of the member's process.
     pub incarnation: Incarnation,
-    /// Where its gossip, links and sessions arrive.
+    /// Advertised address for gossip, links and sessions.
     pub address: SocketAddr,
-    /// Whether it failed a probe and has not refuted that yet.
+    /// Whether the member has an unrefuted suspicion.
     pub suspect: bool,
 }
 
-/// What the driver asks its owner to do.
+/// An action or event for the driver's caller to handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
-    /// Seal this payload and send it.
+pub enum SwimEffect {
+    /// Encrypt and send a datagram.
     Send {
-        /// Where to.
+        /// Destination address.
         to: SocketAddr,
-        /// What.
+        /// Plaintext payload.
         payload: Vec<u8>,
     },
-    /// What [`super::Driver::members`] gives has changed. These have come or gone, as [`super::Driver::knows`] tells for
-    /// each; a member that is suspected, or is not any more, is not among them.
+    /// The member list changed. Lists the nodes that joined or went down, but not changes in
+    /// suspicion.
     MembersChanged(Vec<NodeId>),
-    /// A record elsewhere has a new version.
-    Rumour(Rumour),
-    /// The name is taken; the driver has fallen silent for good.
-    Outranked(Outranked),
-    /// Exchange all that is known with this member over TCP: [`super::Driver::exchange_open`] says how to begin.
-    Exchange(Peer),
-    /// Find out over TCP whether this member lives, and say so through [`super::Driver::verified`] within
-    /// [`VERIFY_MAX`]. Where that cannot be done now, nothing needs to be said.
-    Verify(Peer, Look),
-    /// Another living process claims this node's name and has lost to it. The process may be told of again.
-    NameClash(Identity),
+    /// A peer's record has a new version.
+    RecordBroadcast(RecordBroadcast),
+    /// This node lost its name to another process. The driver has stopped permanently.
+    NameConflict(NameConflict),
+    /// Run a push/pull sync with this peer; see [`super::SwimDriver::start_push_pull`].
+    PushPull(Peer),
+    /// Probe this peer and call [`super::SwimDriver::on_tcp_probe_result`] within
+    /// [`TCP_PROBE_TIMEOUT`]. The caller may skip the probe.
+    TcpProbe(Peer, TcpProbeKind),
+    /// Another process's claim to this node's name was rejected. May repeat for the same process.
+    DuplicateName(Identity),
 }
 
 /// A member to be reached over TCP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Who.
+    /// Node name.
     pub node: NodeId,
-    /// In which life.
+    /// Boot counter of the peer's process.
     pub incarnation: Incarnation,
-    /// Where its links and sessions arrive.
+    /// Advertised address.
     pub address: SocketAddr,
 }
 
-/// A member as somebody to reach.
-pub(super) fn peer(id: &Identity) -> Option<Peer> {
+/// Returns `None` for a wildcard identity.
+pub(super) fn to_peer(id: &Identity) -> Option<Peer> {
     Some(Peer { node: id.node.clone()?, incarnation: id.incarnation, address: id.address() })
 }
 
-/// How closely to look.
+/// Kind of TCP fallback probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Look {
-    /// Whether anybody listens there at all: costs both sides next to nothing. Only [`Proof::Refused`] is of interest.
-    Knock,
-    /// Whether the member itself answers: over what connects the two already, else with a handshake.
-    Visit,
+pub enum TcpProbeKind {
+    /// Cheap, bare TCP connect. Only [`TcpProbeResult::Refused`] is conclusive.
+    Connect,
+    /// Ping over an existing connection, or a TLS handshake if there is none.
+    Ping,
 }
 
-/// What a look over TCP has shown.
+/// Result of a TCP fallback probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
-    /// The member answered as itself.
+pub enum TcpProbeResult {
+    /// The expected member responded.
     Alive,
-    /// The host answered that nobody listens there: the process is gone.
+    /// The host refused the connection, so the process has probably exited.
     Refused,
-    /// No answer in time, which may be the network's fault.
-    Silent,
+    /// No valid response arrived in time, possibly because of the network.
+    NoResponse,
 }
 
-/// Longest wait for the answer to [`Effect::Verify`]; a later one is taken for [`Proof::Silent`]. Below the shortest
-/// suspicion, so that the answer counts.
-pub const VERIFY_MAX: Duration = Duration::from_millis(1200);
+/// Time after which a TCP probe counts as [`TcpProbeResult::NoResponse`]. Shorter than every
+/// suspicion timeout.
+pub const TCP_PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
 
-/// Why this node cannot be a member under its name.
+/// A name conflict that this node lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outranked {
-    /// Who holds the name, where that is known.
-    pub holder: Option<Identity>,
-    /// Whether the holder is down: then it was an earlier life of this node, whose counter is lost.
+pub struct NameConflict {
+    /// Owner of the name, if known.
+    pub owner: Option<Identity>,
+    /// Whether the owner is down. If so, it was an earlier run of this node, whose boot counter was
+    /// lost.
     pub down: bool,
 }

@@ -1,18 +1,18 @@
-//! How the driver finds out whether a member that does not answer is dead, and who is told.
+//! Failure detector: decides when an unresponsive member becomes suspect or down.
 //!
-//! A check begins with a failed probe, a broken link, or a death nearby that makes it look around. The member is pinged again
-//! and again, while others ask it too; its door is knocked at over TCP, and later it is visited. Any answer ends the
-//! check and nobody ever hears of it. Without one the member is first suspected aloud, so that it can refute, and declared
-//! down when the time of [`tuning::Class::suspicion`] since the first unanswered ping is over; sooner if its host says
-//! that nobody listens there, and later, once, if it was heard meanwhile: it may only be slow.
+//! A failed probe or link starts a liveness check, which pings the member repeatedly and probes it
+//! over TCP. Any ack ends the check. Otherwise a suspicion is broadcast for the member to refute,
+//! and the member is declared down one suspicion timeout after the first missed ack. A refused
+//! connection ends the check early. Other traffic from the member extends the timeout once.
 //!
-//! Who accuses must be well itself: unless somebody else has answered since the check began, and again and again for
-//! [`WELL_FOR`], nothing is said aloud; a network that has just been mended carries one answer first. Until then a
-//! node that still hears others (they do not hear it) waits, and one that hears nobody keeps its judgement to
-//! itself and takes it back when it hears the member again. A visit costs processor time on both sides, so there is none
-//! while this node's own timers run late: the others' do too, most likely.
+//! In the spirit of Lifeguard, only a healthy node broadcasts failures: other members must have
+//! kept acking since the check began. One ack is not enough, because a partition may have only just
+//! healed. A node that receives packets but no acks waits. A node that receives nothing marks the
+//! member down locally and reverts that on contact. A lagging node skips TCP probes, which cost CPU
+//! on both sides.
 //!
-//! Called by the driver's tick and packets. Pure. Bounds: [`CHECKS_MAX`] checks, [`LOOKS_MAX`] looks around.
+//! When several members fail together, a *sweep* probes extra random members to find the rest
+//! sooner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,15 +23,15 @@ use rand::RngExt;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
-use super::Driver;
-use super::Effect;
-use super::Look;
-use super::Proof;
-use super::VERIFY_MAX;
-use super::effects::peer;
-use super::member_updates::PassOn;
-use super::local_health::CONNECTED;
-use super::probe::FAILED;
+use super::SwimDriver;
+use super::SwimEffect;
+use super::TcpProbeKind;
+use super::TcpProbeResult;
+use super::TCP_PROBE_TIMEOUT;
+use super::effects::to_peer;
+use super::member_updates::Rebroadcast;
+use super::local_health::CONNECTIVITY_TIMEOUT;
+use super::probe::PROBE_TIMEOUT;
 use crate::membership::Identity;
 use crate::membership::identity::NameKey;
 use crate::membership::tuning;
@@ -40,339 +40,339 @@ use foca::Message;
 use super::probe::Probe;
 use crate::membership::message;
 
-/// Checks at a time. In the death of a whole rack the rest is found by later probes.
-pub(super) const CHECKS_MAX: usize = 64;
-/// Between two pings of a member under check: nine more tries in the shortest suspicion.
-const PING_EVERY: Duration = Duration::from_millis(200);
-/// A check that its host leaves unanswered is spoken of after this long.
-const SPEAK_AFTER: Duration = Duration::from_secs(1);
-/// A visit begins this long after the first unanswered ping: on busy machines answers are late, and visits keep them busy.
-const VISIT_AFTER: Duration = Duration::from_millis(700);
-/// So long this node must have had answers of others before it declares a member down aloud: as many pings as fit.
-const WELL_FOR: Duration = Duration::from_secs(1);
-/// The same before it suspects one aloud.
-const WELL_TO_SPEAK: Duration = Duration::from_millis(300);
-/// Who has heard others within this time is not cut off, only not heard: longer than the period in which
-/// the others announce themselves to a member that they hold for down.
-const AUDIBLE: Duration = Duration::from_secs(6);
-/// Such a node looks again after this long.
-const WAIT_ON: Duration = Duration::from_millis(500);
-/// Members looked at beside foca's probe when several seem to die at once, in each [`LOOK_EVERY`].
-const LOOK_AT: usize = 8;
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const LOOKS_MAX: usize = 32;
-/// The same member is not checked again on a hint within this time.
-const HINT_AGAIN: Duration = Duration::from_secs(1);
-const HINTS_MAX: usize = 64;
+/// Limit on concurrent liveness checks. Later probes find the rest of a mass failure.
+pub(super) const MAX_CHECKS: usize = 64;
+/// Allows nine retries within the shortest suspicion timeout.
+const PING_INTERVAL: Duration = Duration::from_millis(200);
+/// Time from the first missed ack until the suspicion is broadcast.
+const SUSPECT_DELAY: Duration = Duration::from_secs(1);
+/// Time from the first missed ack until the TCP ping. Busy hosts ack late, and TCP pings add load.
+const TCP_PING_DELAY: Duration = Duration::from_millis(700);
+/// How long other members must have been acking before this node broadcasts a down report.
+const MIN_HEALTHY_FOR_DOWN: Duration = Duration::from_secs(1);
+/// How long other members must have been acking before this node broadcasts a suspicion.
+const MIN_HEALTHY_FOR_SUSPECT: Duration = Duration::from_millis(300);
+/// A node that receives nothing for this long is isolated. Exceeds the interval at which peers
+/// announce to down members.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(6);
+/// Deadline extension while this node is neither healthy nor isolated.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Members probed per sweep.
+const SWEEP_FANOUT: usize = 8;
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_SWEEP_PROBES: usize = 32;
+/// Minimum interval between checks of one member triggered by hints.
+const HINT_COOLDOWN: Duration = Duration::from_secs(1);
+const MAX_HINTS: usize = 64;
 
-/// One member under check.
 #[derive(Debug)]
-struct Check {
+struct LivenessCheck {
     id: Identity,
-    swim: u16,
-    begun: Duration,
+    swim_incarnation: u16,
+    started_at: Duration,
     deadline: Duration,
     next_ping: Duration,
-    /// When it is visited, and then when the answer is late.
-    visit: Duration,
-    visited: bool,
-    proof: Option<Proof>,
-    /// Since when others have answered this node without a long gap.
-    well_since: Option<Duration>,
-    spoken: bool,
-    heard: bool,
+    /// When to send the TCP ping or, once sent, when it times out.
+    tcp_ping_deadline: Duration,
+    tcp_ping_sent: bool,
+    tcp_result: Option<TcpProbeResult>,
+    /// Start of the current streak of acks from other members.
+    healthy_since: Option<Duration>,
+    suspected: bool,
+    packet_received: bool,
     extended: bool,
 }
 
-/// A member that was pinged beside foca's probe.
+/// An extra probe outside foca's probe schedule.
 #[derive(Debug)]
-struct Glance {
+struct SweepProbe {
     id: Identity,
-    begun: Duration,
-    repeated: bool,
+    started_at: Duration,
+    retransmitted: bool,
 }
 
-/// All checks and looks.
+/// Liveness checks and sweep probes in progress.
 #[derive(Debug, Default)]
-pub(super) struct Checks {
-    of: BTreeMap<u64, Check>,
-    looks: Vec<Glance>,
-    next_look: Duration,
+pub(super) struct FailureDetector {
+    checks: BTreeMap<u64, LivenessCheck>,
+    sweep_probes: Vec<SweepProbe>,
+    next_sweep: Duration,
     hints: Vec<(u64, Duration)>,
 }
 
-impl Checks {
-    pub(super) fn next(&self) -> Option<Duration> {
-        let checks = self.of.values().map(|check| check.next_ping.min(check.deadline));
-        let looks = self.looks.iter().map(|look| look.begun + if look.repeated { FAILED } else { FAILED / 2 });
-        checks.chain(looks).min()
+impl FailureDetector {
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        let checks = self.checks.values().map(|check| check.next_ping.min(check.deadline));
+        let sweep_probes = self.sweep_probes.iter().map(|probe| probe.started_at + if probe.retransmitted { PROBE_TIMEOUT } else { PROBE_TIMEOUT / 2 });
+        checks.chain(sweep_probes).min()
     }
 
-    /// Since when a member is under check, if it is.
-    pub(super) fn begun(&self, key: u64) -> Option<Duration> {
-        self.of.get(&key).map(|check| check.begun)
+    /// Start time of the member's liveness check, if any.
+    pub(super) fn started_at(&self, key: u64) -> Option<Duration> {
+        self.checks.get(&key).map(|check| check.started_at)
     }
 
-    /// This node stood still for a moment: the answers may be in its socket.
-    pub(super) fn postpone(&mut self, by: Duration) {
-        self.of.values_mut().for_each(|check| check.deadline += by);
-        self.looks.clear();
+    /// Extends the deadlines after a local stall, since acks may be waiting in the socket buffer.
+    pub(super) fn postpone(&mut self, delay: Duration) {
+        self.checks.values_mut().for_each(|check| check.deadline += delay);
+        self.sweep_probes.clear();
     }
 
-    pub(super) fn hear(&mut self, key: u64) {
-        if let Some(check) = self.of.get_mut(&key) {
-            check.heard = true;
+    pub(super) fn on_packet(&mut self, key: u64) {
+        if let Some(check) = self.checks.get_mut(&key) {
+            check.packet_received = true;
         }
     }
 
-    pub(super) fn answered(&mut self, id: &Identity) {
-        self.looks.retain(|look| look.id != *id);
-        if self.of.get(&id.key()).is_some_and(|check| check.id == *id) {
-            self.of.remove(&id.key());
+    pub(super) fn on_ack(&mut self, id: &Identity) {
+        self.sweep_probes.retain(|probe| probe.id != *id);
+        if self.checks.get(&id.key()).is_some_and(|check| check.id == *id) {
+            self.checks.remove(&id.key());
         }
     }
 
-    /// Other news about the member than a suspicion: it is down, lives anew, or has refuted.
-    pub(super) fn overtaken(&mut self, update: &Member<Identity>) {
+    /// Cancels a check if the member is down, has a new identity or has refuted the suspicion.
+    pub(super) fn cancel_if_superseded(&mut self, update: &Member<Identity>) {
         let id = update.id();
-        let over =
-            |check: &Check| check.id != *id || update.state() == State::Down || update.incarnation() > check.swim;
-        if self.of.get(&id.key()).is_some_and(over) {
-            self.of.remove(&id.key());
+        let is_superseded =
+            |check: &LivenessCheck| check.id != *id || update.state() == State::Down || update.incarnation() > check.swim_incarnation;
+        if self.checks.get(&id.key()).is_some_and(is_superseded) {
+            self.checks.remove(&id.key());
         }
     }
 }
 
-impl Driver {
-    /// Something else than gossip has reason to doubt this member (a broken link, a failed dial): it is checked now.
+impl SwimDriver {
+    /// Starts a liveness check on evidence from outside gossip, such as a broken link or a failed
+    /// dial.
     pub fn suspect_hint(&mut self, node: &NodeId, incarnation: Incarnation, now: Duration) {
-        self.observe(now);
-        let key = NameKey::of(node).number();
-        let again = self.checks.hints.iter().any(|(hinted, at)| *hinted == key && now.saturating_sub(*at) < HINT_AGAIN);
-        let doubted = self.find(key).map(|member| member.id().clone()).filter(|id| id.incarnation == incarnation);
-        if let Some(id) = doubted.filter(|_| !again) {
-            self.checks.hints.retain(|(_, at)| now.saturating_sub(*at) < HINT_AGAIN);
-            if self.checks.hints.len() < HINTS_MAX {
-                self.checks.hints.push((key, now));
+        self.advance_clock(now);
+        let key = NameKey::from_name(node).as_u64();
+        let in_cooldown = self.detector.hints.iter().any(|(hinted, at)| *hinted == key && now.saturating_sub(*at) < HINT_COOLDOWN);
+        let target = self.find_member(key).map(|member| member.id().clone()).filter(|id| id.incarnation == incarnation);
+        if let Some(id) = target.filter(|_| !in_cooldown) {
+            self.detector.hints.retain(|(_, at)| now.saturating_sub(*at) < HINT_COOLDOWN);
+            if self.detector.hints.len() < MAX_HINTS {
+                self.detector.hints.push((key, now));
             }
             self.begin_check(id, self.now);
             self.run_checks();
         }
-        self.settle();
+        self.flush_outbox();
     }
 
-    /// The answer to [`Effect::Verify`].
-    pub fn verified(&mut self, node: &NodeId, incarnation: Incarnation, proof: Proof, now: Duration) {
-        self.observe(now);
-        let key = NameKey::of(node).number();
-        if let Some(check) = self.checks.of.get_mut(&key).filter(|check| check.id.incarnation == incarnation) {
-            check.proof = Some(proof);
-            if proof == Proof::Alive {
+    /// Handles the result of a TCP probe that the driver requested.
+    pub fn on_tcp_probe_result(&mut self, node: &NodeId, incarnation: Incarnation, tcp_result: TcpProbeResult, now: Duration) {
+        self.advance_clock(now);
+        let key = NameKey::from_name(node).as_u64();
+        if let Some(check) = self.detector.checks.get_mut(&key).filter(|check| check.id.incarnation == incarnation) {
+            check.tcp_result = Some(tcp_result);
+            if tcp_result == TcpProbeResult::Alive {
                 let id = check.id.clone();
-                self.answered(&id);
+                self.on_ack(&id);
             }
         }
         self.run_checks();
-        self.settle();
+        self.flush_outbox();
     }
 
-    /// Looks closely at a member that gave no answer since `begun`.
-    pub(super) fn begin_check(&mut self, id: Identity, begun: Duration) {
+    /// Starts checking a member that has been unresponsive since `started_at`.
+    pub(super) fn begin_check(&mut self, id: Identity, started_at: Duration) {
         let key = id.key();
-        let Some(known) = self.index.get(key).filter(|known| known.is(&id) && known.is_active()) else { return };
-        if self.checks.of.contains_key(&key) || self.checks.of.len() >= CHECKS_MAX {
+        let Some(entry) = self.index.get(key).filter(|entry| entry.matches(&id) && entry.is_active()) else { return };
+        if self.detector.checks.contains_key(&key) || self.detector.checks.len() >= MAX_CHECKS {
             return;
         }
-        let suspicion = self.lifeline.stretched(tuning::settings(self.class).suspicion);
-        if !self.is_late() {
-            self.effects.extend(peer(&id).map(|peer| Effect::Verify(peer, Look::Knock)));
+        let suspicion_timeout = self.local_health.scale_timeout(tuning::settings(self.size_class).suspicion_timeout);
+        if !self.is_lagging() {
+            self.effects.extend(to_peer(&id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Connect)));
         }
-        let check = Check {
-            swim: known.swim,
-            begun,
-            deadline: begun + suspicion,
+        let check = LivenessCheck {
+            swim_incarnation: entry.swim_incarnation,
+            started_at,
+            deadline: started_at + suspicion_timeout,
             next_ping: self.now,
-            visit: begun + VISIT_AFTER,
-            visited: false,
-            proof: None,
-            well_since: None,
-            spoken: known.state() == State::Suspect,
-            heard: false,
+            tcp_ping_deadline: started_at + TCP_PING_DELAY,
+            tcp_ping_sent: false,
+            tcp_result: None,
+            healthy_since: None,
+            suspected: entry.state() == State::Suspect,
+            packet_received: false,
             extended: false,
             id,
         };
-        self.checks.of.insert(key, check);
+        self.detector.checks.insert(key, check);
     }
 
-    /// After a pause nothing that was waited for counts; who was in doubt is in doubt again from now on.
+    /// Restarts every check with a full timeout, after a pause or a rejoin.
     pub(super) fn restart_checks(&mut self) {
-        self.checks.looks.clear();
-        let doubted: Vec<Identity> = std::mem::take(&mut self.checks.of).into_values().map(|check| check.id).collect();
-        doubted.into_iter().for_each(|id| self.begin_check(id, self.now));
+        self.detector.sweep_probes.clear();
+        let targets: Vec<Identity> = std::mem::take(&mut self.detector.checks).into_values().map(|check| check.id).collect();
+        targets.into_iter().for_each(|id| self.begin_check(id, self.now));
     }
 
     pub(super) fn run_checks(&mut self) {
-        let due: Vec<u64> = self.checks.of.keys().copied().collect();
+        let due: Vec<u64> = self.detector.checks.keys().copied().collect();
         for key in due {
             self.run_check(key);
         }
-        self.run_looks();
+        self.run_sweep();
     }
 
     fn run_check(&mut self, key: u64) {
-        let well = self.well_for(key);
-        let audible = self.lifeline.heard_beside(key).is_some_and(|at| at + AUDIBLE > self.now);
-        let suspicion = tuning::settings(self.class).suspicion;
-        let (now, late) = (self.now, self.is_late());
-        let Some(check) = self.checks.of.get_mut(&key) else { return };
-        if check.proof == Some(Proof::Refused) && now >= check.begun + FAILED {
-            // The refusal itself came over the network: this node is connected. But a firewall refuses too, so the member has
-            // the time to answer a ping.
+        let healthy_for = self.healthy_duration(key);
+        let receiving = self.local_health.last_packet_excluding(key).is_some_and(|at| at + ISOLATION_TIMEOUT > self.now);
+        let suspicion_timeout = tuning::settings(self.size_class).suspicion_timeout;
+        let (now, lagging) = (self.now, self.is_lagging());
+        let Some(check) = self.detector.checks.get_mut(&key) else { return };
+        if check.tcp_result == Some(TcpProbeResult::Refused) && now >= check.started_at + PROBE_TIMEOUT {
+            // The refusal proves that this node is connected. Firewalls also refuse connections, so
+            // the member first gets time to ack a ping.
             return self.declare_down(key, true);
         }
         if now >= check.deadline {
-            if check.heard && !check.extended {
+            if check.packet_received && !check.extended {
                 check.extended = true;
-                check.deadline = now + suspicion;
-            } else if well.is_some_and(|well| well >= WELL_FOR) {
+                check.deadline = now + suspicion_timeout;
+            } else if healthy_for.is_some_and(|healthy_for| healthy_for >= MIN_HEALTHY_FOR_DOWN) {
                 return self.declare_down(key, true);
-            } else if well.is_none() && !audible && !check.heard {
+            } else if healthy_for.is_none() && !receiving && !check.packet_received {
                 return self.declare_down(key, false);
             } else {
-                check.deadline = now + WAIT_ON;
+                check.deadline = now + RECHECK_INTERVAL;
             }
         }
-        if now >= check.visit && !check.visited && !late {
-            (check.visited, check.visit) = (true, now + VERIFY_MAX);
-            self.effects.extend(peer(&check.id).map(|peer| Effect::Verify(peer, Look::Visit)));
+        if now >= check.tcp_ping_deadline && !check.tcp_ping_sent && !lagging {
+            (check.tcp_ping_sent, check.tcp_ping_deadline) = (true, now + TCP_PROBE_TIMEOUT);
+            self.effects.extend(to_peer(&check.id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Ping)));
         }
-        let silent = check.proof == Some(Proof::Silent) || (check.visited && now >= check.visit);
-        let speak = well.is_some_and(|well| well >= WELL_TO_SPEAK) && !check.spoken;
-        if speak && (silent || now >= check.begun + SPEAK_AFTER) {
-            self.speak_of(key);
+        let tcp_failed = check.tcp_result == Some(TcpProbeResult::NoResponse) || (check.tcp_ping_sent && now >= check.tcp_ping_deadline);
+        let may_suspect = healthy_for.is_some_and(|healthy_for| healthy_for >= MIN_HEALTHY_FOR_SUSPECT) && !check.suspected;
+        if may_suspect && (tcp_failed || now >= check.started_at + SUSPECT_DELAY) {
+            self.broadcast_suspicion(key);
         }
-        if let Some(check) = self.checks.of.get_mut(&key).filter(|check| check.next_ping <= now) {
-            check.next_ping = now + PING_EVERY;
-            let (id, swim, spoken) = (check.id.clone(), check.swim, check.spoken);
-            self.ping(&id, 0, spoken.then(|| Member::new(id.clone(), swim, State::Suspect)));
+        if let Some(check) = self.detector.checks.get_mut(&key).filter(|check| check.next_ping <= now) {
+            check.next_ping = now + PING_INTERVAL;
+            let (id, swim_incarnation, suspected) = (check.id.clone(), check.swim_incarnation, check.suspected);
+            self.ping(&id, 0, suspected.then(|| Member::new(id.clone(), swim_incarnation, State::Suspect)));
         }
     }
 
-    /// How long others have answered this node since the check of `key` began; `None`: nobody has of late. Earlier answers
-    /// say nothing about a node that was cut off since.
-    fn well_for(&mut self, key: u64) -> Option<Duration> {
-        let answered = self.lifeline.answered_beside(key);
-        let check = self.checks.of.get_mut(&key)?;
-        let well = answered.is_some_and(|at| at > check.begun && at + CONNECTED >= self.now);
-        check.well_since = check.well_since.or(answered).filter(|_| well);
-        check.well_since.map(|since| self.now.saturating_sub(since))
+    /// Returns how long other members have been acking, or `None` without a recent ack. Acks from
+    /// before the check do not count, because this node may have been isolated since.
+    fn healthy_duration(&mut self, key: u64) -> Option<Duration> {
+        let last_ack = self.local_health.last_ack_excluding(key);
+        let check = self.detector.checks.get_mut(&key)?;
+        let healthy = last_ack.is_some_and(|at| at > check.started_at && at + CONNECTIVITY_TIMEOUT >= self.now);
+        check.healthy_since = check.healthy_since.or(last_ack).filter(|_| healthy);
+        check.healthy_since.map(|since| self.now.saturating_sub(since))
     }
 
-    fn speak_of(&mut self, key: u64) {
-        let Some(check) = self.checks.of.get_mut(&key) else { return };
-        check.spoken = true;
-        // At once: what it answers next should be a refutation.
+    fn broadcast_suspicion(&mut self, key: u64) {
+        let Some(check) = self.detector.checks.get_mut(&key) else { return };
+        check.suspected = true;
+        // Ping immediately so that the next ack carries a refutation.
         check.next_ping = self.now;
-        let suspect = Member::new(check.id.clone(), check.swim, State::Suspect);
-        self.learn(vec![suspect], PassOn::Yes);
+        let suspect = Member::new(check.id.clone(), check.swim_incarnation, State::Suspect);
+        self.apply_updates(vec![suspect], Rebroadcast::Yes);
     }
 
-    /// The end of a check without an answer.
-    fn declare_down(&mut self, key: u64, aloud: bool) {
-        let Some(check) = self.checks.of.remove(&key) else { return };
-        self.lifeline.death(self.now);
-        let down = Member::new(check.id.clone(), check.swim, State::Down);
-        let pass_on = if aloud { PassOn::Yes } else { PassOn::No };
-        self.learn(vec![down.clone()], pass_on);
-        if !aloud {
-            self.unshared.insert(key);
-        } else if check.proof != Some(Proof::Refused) {
-            // Should it live after all, it rejoins the sooner.
+    fn declare_down(&mut self, key: u64, broadcast: bool) {
+        let Some(check) = self.detector.checks.remove(&key) else { return };
+        self.local_health.record_member_down(self.now);
+        let down = Member::new(check.id.clone(), check.swim_incarnation, State::Down);
+        let rebroadcast = if broadcast { Rebroadcast::Yes } else { Rebroadcast::No };
+        self.apply_updates(vec![down.clone()], rebroadcast);
+        if !broadcast {
+            self.locally_down.insert(key);
+        } else if check.tcp_result != Some(TcpProbeResult::Refused) {
+            // If the member is alive, the down report makes it rejoin sooner.
             self.ping(&check.id, 0, Some(down));
         }
         self.next_gossip = self.now;
     }
 
-    /// When one probe at a time would take too long: several members seem to be dying, or nobody answers.
-    fn must_look_around(&self) -> bool {
-        let doubted = self.checks.of.len();
-        let dying = doubted + self.lifeline.deaths(self.now) >= 2;
-        dying || (doubted > 0 && !self.lifeline.is_connected(self.now))
+    /// Whether one probe per period is too slow: several members are failing, or none acks.
+    fn should_sweep(&self) -> bool {
+        let num_checks = self.detector.checks.len();
+        let multiple_failures = num_checks + self.local_health.recent_failures(self.now) >= 2;
+        multiple_failures || (num_checks > 0 && !self.local_health.is_connected(self.now))
     }
 
-    fn run_looks(&mut self) {
-        let due: Vec<Glance> = {
+    fn run_sweep(&mut self) {
+        let due: Vec<SweepProbe> = {
             let now = self.now;
-            self.checks
-                .looks
-                .extract_if(.., |look| now >= look.begun + if look.repeated { FAILED } else { FAILED / 2 })
+            self.detector
+                .sweep_probes
+                .extract_if(.., |probe| now >= probe.started_at + if probe.retransmitted { PROBE_TIMEOUT } else { PROBE_TIMEOUT / 2 })
                 .collect()
         };
-        for look in due {
-            if look.repeated {
-                self.begin_check(look.id, look.begun);
+        for probe in due {
+            if probe.retransmitted {
+                self.begin_check(probe.id, probe.started_at);
             } else {
-                self.ping(&look.id, 0, None);
-                self.checks.looks.push(Glance { repeated: true, ..look });
+                self.ping(&probe.id, 0, None);
+                self.detector.sweep_probes.push(SweepProbe { retransmitted: true, ..probe });
             }
         }
-        if self.now < self.checks.next_look || !self.must_look_around() {
+        if self.now < self.detector.next_sweep || !self.should_sweep() {
             return;
         }
-        self.checks.next_look = self.now + LOOK_EVERY;
-        for id in self.some_members(LOOK_AT) {
-            let known = self.checks.of.contains_key(&id.key()) || self.checks.looks.iter().any(|look| look.id == id);
-            if !known && self.checks.looks.len() < LOOKS_MAX {
+        self.detector.next_sweep = self.now + SWEEP_INTERVAL;
+        for id in self.sample_members(SWEEP_FANOUT) {
+            let in_progress = self.detector.checks.contains_key(&id.key()) || self.detector.sweep_probes.iter().any(|probe| probe.id == id);
+            if !in_progress && self.detector.sweep_probes.len() < MAX_SWEEP_PROBES {
                 self.ping(&id, 0, None);
-                self.checks.looks.push(Glance { id, begun: self.now, repeated: false });
+                self.detector.sweep_probes.push(SweepProbe { id, started_at: self.now, retransmitted: false });
             }
         }
     }
 
-    /// Members that are not down, drawn at random, those under check last.
-    pub(super) fn some_members(&mut self, wanted: usize) -> Vec<Identity> {
-        let mut drawn: Vec<Identity> = Vec::with_capacity(wanted);
+    /// Reservoir-samples active members, excluding those with a liveness check in progress.
+    pub(super) fn sample_members(&mut self, count: usize) -> Vec<Identity> {
+        let mut sample: Vec<Identity> = Vec::with_capacity(count);
         let mut seen = 0;
         for member in self.foca.iter_members() {
-            if self.checks.of.contains_key(&member.id().key()) {
+            if self.detector.checks.contains_key(&member.id().key()) {
                 continue;
             }
             seen += 1;
-            if drawn.len() < wanted {
-                drawn.push(member.id().clone());
+            if sample.len() < count {
+                sample.push(member.id().clone());
             } else {
-                let at = self.rng.random_range(0..seen);
-                if at < wanted {
-                    drawn[at] = member.id().clone();
+                let index = self.rng.random_range(0..seen);
+                if index < count {
+                    sample[index] = member.id().clone();
                 }
             }
         }
-        drawn
+        sample
     }
 
-    /// foca may have begun another probe.
-    pub(super) fn adopt_probe(&mut self) {
-        if let Some((id, number)) = self.outbox.probe.take() {
-            self.probe = Some(Probe::new(id, number, self.now));
+    /// Tracks the probe that foca just started, if any.
+    pub(super) fn track_new_probe(&mut self) {
+        if let Some((id, seq)) = self.outbox.probe.take() {
+            self.probe = Some(Probe::new(id, seq, self.now));
         }
     }
 
-    pub(super) fn watch_probe(&mut self) {
+    pub(super) fn poll_probe(&mut self) {
         while let Some(probe) = &mut self.probe
             && probe.next_deadline().is_some_and(|at| at <= self.now)
         {
             if probe.try_retransmit() {
                 let id = probe.id.clone();
-                let number = probe.number;
-                self.ping(&id, number, None);
+                let seq = probe.seq;
+                self.ping(&id, seq, None);
             } else {
                 self.fail_probe();
             }
         }
     }
 
-    /// The period is over: foca must find its probe answered.
-    pub(super) fn conclude_probe(&mut self) {
+    /// Ends the protocol period. A failed probe gets a synthetic ack so that foca raises no
+    /// suspicion.
+    pub(super) fn end_probe_period(&mut self) {
         self.fail_probe();
         self.probe = None;
     }
@@ -382,40 +382,40 @@ impl Driver {
         if !probe.finish() {
             return;
         }
-        let (id, number, begun) = (probe.id.clone(), probe.number, probe.begun);
-        let Some(known) = self.index.get(id.key()).filter(|known| known.is(&id) && known.is_active()) else { return };
-        self.lifeline.probe_failed();
-        self.begin_check(id.clone(), begun);
-        let own = self.foca.identity().clone();
-        let answer = Header { src: id, src_incarnation: known.swim, dst: own, message: Message::Ack(number) };
-        if let Some(packet) = message::packet(&answer, None) {
-            let outcome = self.foca.handle_data(&packet, &mut self.outbox);
-            Self::note("probe", outcome);
+        let (id, seq, started_at) = (probe.id.clone(), probe.seq, probe.started_at);
+        let Some(entry) = self.index.get(id.key()).filter(|entry| entry.matches(&id) && entry.is_active()) else { return };
+        self.local_health.probe_failed();
+        self.begin_check(id.clone(), started_at);
+        let local = self.foca.identity().clone();
+        let ack = Header { src: id, src_incarnation: entry.swim_incarnation, dst: local, message: Message::Ack(seq) };
+        if let Some(packet) = message::build_packet(&ack, None) {
+            let result = self.foca.handle_data(&packet, &mut self.outbox);
+            Self::log_foca_error("probe", result);
         }
     }
 
-    /// A member has answered this node, by whatever way.
-    pub(super) fn answered(&mut self, id: &Identity) {
-        self.lifeline.answer(id.key(), self.now);
+    /// Handles a direct, indirect or TCP ack.
+    pub(super) fn on_ack(&mut self, id: &Identity) {
+        self.local_health.record_ack(id.key(), self.now);
         if self.probe.as_mut().is_some_and(|probe| probe.id == *id && probe.finish()) {
-            self.lifeline.probe_succeeded();
+            self.local_health.probe_succeeded();
         }
-        self.checks.answered(id);
-        // It lives and may not know that it is suspected: it is told, and refutes.
-        let known = self.index.get(id.key()).filter(|known| known.is(id));
-        if let Some(known) = known.filter(|known| known.state() == State::Suspect) {
-            self.ping(id, 0, Some(Member::new(id.clone(), known.swim, State::Suspect)));
+        self.detector.on_ack(id);
+        // The member may not know that it is suspected. Send the suspicion so that it can refute.
+        let entry = self.index.get(id.key()).filter(|entry| entry.matches(id));
+        if let Some(entry) = entry.filter(|entry| entry.state() == State::Suspect) {
+            self.ping(id, 0, Some(Member::new(id.clone(), entry.swim_incarnation, State::Suspect)));
         }
     }
 
-    /// A ping of the driver's own: foca at the other end answers it like any other, and hears the update first.
-    pub(super) fn ping(&mut self, to: &Identity, number: u8, update: Option<Member<Identity>>) {
+    /// Sends a ping outside foca's schedule. The receiver applies `update` before it acks.
+    pub(super) fn ping(&mut self, to: &Identity, seq: u8, update: Option<Member<Identity>>) {
         let src = self.foca.identity().clone();
         let header =
-            Header { src, src_incarnation: self.outbox.own_swim, dst: to.clone(), message: Message::Ping(number) };
-        match message::packet(&header, update.as_ref()) {
-            Some(packet) => self.outbox.send(to.address(), message::swim(&packet)),
-            None => tracing::error!("a ping does not encode"),
+            Header { src, src_incarnation: self.outbox.swim_incarnation, dst: to.clone(), message: Message::Ping(seq) };
+        match message::build_packet(&header, update.as_ref()) {
+            Some(packet) => self.outbox.send(to.address(), message::encode_swim(&packet)),
+            None => tracing::error!("failed to encode ping"),
         }
     }
 }

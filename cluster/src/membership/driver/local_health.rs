@@ -1,100 +1,98 @@
-//! Whether this node itself is well: who has answered it, whom it has heard, how often its probes failed of late.
-//!
-//! Called by the driver. Pure. After Lifeguard: who is not well gives others more time and accuses nobody aloud.
-//! Bounds: two names each, a few deaths.
+//! Local health awareness, after Lifeguard: failed probes and late timers lengthen this node's
+//! suspicion timeout.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Who has had no answer for this long is not connected, as far as it knows: four probes.
-pub(super) const CONNECTED: Duration = Duration::from_secs(2);
-/// Deaths are remembered this long, to look for more of them.
-const DEATHS_KEPT: Duration = Duration::from_secs(3);
-/// Trouble counts up to this, and then doubles the time that others are given.
-const TROUBLE_MAX: u32 = 4;
+/// A node without an ack for this long (four probe periods) considers itself disconnected.
+pub(super) const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Window over which detected failures count toward starting a sweep.
+const FAILURE_WINDOW: Duration = Duration::from_secs(3);
+/// Cap on the health penalty. At the cap, timeouts are doubled.
+const MAX_PENALTY: u32 = 4;
 
-/// The last two different names with times.
+/// The two most recent distinct peers, with timestamps.
 #[derive(Debug, Default)]
-struct LastTwo([Option<(u64, Duration)>; 2]);
+struct RecentPeers([Option<(u64, Duration)>; 2]);
 
-impl LastTwo {
-    fn note(&mut self, key: u64, now: Duration) {
+impl RecentPeers {
+    fn record(&mut self, key: u64, now: Duration) {
         if self.0[0].is_some_and(|(last, _)| last != key) {
             self.0[1] = self.0[0];
         }
         self.0[0] = Some((key, now));
     }
 
-    fn other_than(&self, key: u64) -> Option<Duration> {
+    fn latest_excluding(&self, key: u64) -> Option<Duration> {
         self.0.iter().flatten().find(|(last, _)| *last != key).map(|(_, at)| *at)
     }
 }
 
-/// How this node is.
+/// Evidence of this node's own connectivity and responsiveness.
 #[derive(Debug, Default)]
-pub(super) struct Lifeline {
-    answers: LastTwo,
-    heard: LastTwo,
-    failed_in_a_row: u32,
-    stutters: u32,
-    deaths: VecDeque<Duration>,
+pub(super) struct LocalHealth {
+    acks: RecentPeers,
+    packets: RecentPeers,
+    consecutive_failed_probes: u32,
+    stalls: u32,
+    recent_failures: VecDeque<Duration>,
 }
 
-impl Lifeline {
-    /// A member has answered this node: both ways work.
-    pub(super) fn answer(&mut self, key: u64, now: Duration) {
-        self.answers.note(key, now);
+impl LocalHealth {
+    /// Records an ack, which proves connectivity in both directions.
+    pub(super) fn record_ack(&mut self, key: u64, now: Duration) {
+        self.acks.record(key, now);
     }
 
-    /// A member was heard: one way works.
-    pub(super) fn hear(&mut self, key: u64, now: Duration) {
-        self.heard.note(key, now);
+    /// Records a packet, which proves inbound connectivity only.
+    pub(super) fn record_packet(&mut self, key: u64, now: Duration) {
+        self.packets.record(key, now);
     }
 
     pub(super) fn probe_succeeded(&mut self) {
-        self.failed_in_a_row = 0;
-        self.stutters = self.stutters.saturating_sub(1);
+        self.consecutive_failed_probes = 0;
+        self.stalls = self.stalls.saturating_sub(1);
     }
 
     pub(super) fn probe_failed(&mut self) {
-        self.failed_in_a_row = self.failed_in_a_row.saturating_add(1);
+        self.consecutive_failed_probes = self.consecutive_failed_probes.saturating_add(1);
     }
 
-    /// A timer of this node was late.
-    pub(super) fn stutter(&mut self) {
-        self.stutters = (self.stutters + 1).min(TROUBLE_MAX);
+    pub(super) fn record_stall(&mut self) {
+        self.stalls = (self.stalls + 1).min(MAX_PENALTY);
     }
 
-    pub(super) fn death(&mut self, now: Duration) {
-        self.deaths.push_back(now);
-        while self.deaths.front().is_some_and(|at| now.saturating_sub(*at) > DEATHS_KEPT) {
-            self.deaths.pop_front();
+    pub(super) fn record_member_down(&mut self, now: Duration) {
+        self.recent_failures.push_back(now);
+        while self.recent_failures.front().is_some_and(|at| now.saturating_sub(*at) > FAILURE_WINDOW) {
+            self.recent_failures.pop_front();
         }
     }
 
-    /// Deaths that this node has found of late.
-    pub(super) fn deaths(&self, now: Duration) -> usize {
-        self.deaths.iter().filter(|at| now.saturating_sub(**at) <= DEATHS_KEPT).count()
+    /// Number of members that this node declared down within [`FAILURE_WINDOW`].
+    pub(super) fn recent_failures(&self, now: Duration) -> usize {
+        self.recent_failures.iter().filter(|at| now.saturating_sub(**at) <= FAILURE_WINDOW).count()
     }
 
     pub(super) fn is_connected(&self, now: Duration) -> bool {
-        self.answers.0[0].is_some_and(|(_, at)| now.saturating_sub(at) <= CONNECTED)
+        self.acks.0[0].is_some_and(|(_, at)| now.saturating_sub(at) <= CONNECTIVITY_TIMEOUT)
     }
 
-    /// When a member other than this one last answered.
-    pub(super) fn answered_beside(&self, key: u64) -> Option<Duration> {
-        self.answers.other_than(key)
+    /// Time of the last ack from a member other than `key`.
+    pub(super) fn last_ack_excluding(&self, key: u64) -> Option<Duration> {
+        self.acks.latest_excluding(key)
     }
 
-    /// When a member other than this one was last heard.
-    pub(super) fn heard_beside(&self, key: u64) -> Option<Duration> {
-        self.heard.other_than(key)
+    /// Time of the last packet from a member other than `key`.
+    pub(super) fn last_packet_excluding(&self, key: u64) -> Option<Duration> {
+        self.packets.latest_excluding(key)
     }
 
-    /// The time that others are given, stretched by up to two. One failed probe is the other's fault, not ours.
-    pub(super) fn stretched(&self, time: Duration) -> Duration {
-        let trouble = (self.failed_in_a_row.saturating_sub(1) + self.stutters).min(TROUBLE_MAX);
-        time + time * trouble / TROUBLE_MAX
+    /// Applies the local health multiplier (1 to 2). A single failed probe is attributed to its
+    /// target.
+    pub(super) fn scale_timeout(&self, timeout: Duration) -> Duration {
+        let penalty = (self.consecutive_failed_probes.saturating_sub(1) + self.stalls).min(MAX_PENALTY);
+        timeout + timeout * penalty / MAX_PENALTY
     }
 }
 
@@ -105,24 +103,24 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn who_is_not_well_gives_more_time_and_who_is_well_again_less() {
-        let mut lifeline = Lifeline::default();
-        lifeline.probe_failed();
-        assert_eq!(lifeline.stretched(SECOND), SECOND);
-        (0..9).for_each(|_| lifeline.probe_failed());
-        assert_eq!(lifeline.stretched(SECOND), 2 * SECOND);
-        lifeline.probe_succeeded();
-        lifeline.stutter();
-        assert_eq!(lifeline.stretched(SECOND), SECOND * 5 / 4);
+    fn timeout_scales_with_local_health() {
+        let mut health = LocalHealth::default();
+        health.probe_failed();
+        assert_eq!(health.scale_timeout(SECOND), SECOND);
+        (0..9).for_each(|_| health.probe_failed());
+        assert_eq!(health.scale_timeout(SECOND), 2 * SECOND);
+        health.probe_succeeded();
+        health.record_stall();
+        assert_eq!(health.scale_timeout(SECOND), SECOND * 5 / 4);
     }
 
     #[test]
-    fn an_answer_of_the_accused_proves_nothing_about_the_accuser() {
-        let mut lifeline = Lifeline::default();
-        lifeline.answer(1, SECOND);
-        assert_eq!((lifeline.answered_beside(1), lifeline.answered_beside(2)), (None, Some(SECOND)));
-        lifeline.answer(2, 2 * SECOND);
-        lifeline.answer(2, 3 * SECOND);
-        assert_eq!((lifeline.answered_beside(1), lifeline.answered_beside(2)), (Some(3 * SECOND), Some(SECOND)));
+    fn last_ack_excludes_the_suspect() {
+        let mut health = LocalHealth::default();
+        health.record_ack(1, SECOND);
+        assert_eq!((health.last_ack_excluding(1), health.last_ack_excluding(2)), (None, Some(SECOND)));
+        health.record_ack(2, 2 * SECOND);
+        health.record_ack(2, 3 * SECOND);
+        assert_eq!((health.last_ack_excluding(1), health.last_ack_excluding(2)), (Some(3 * SECOND), Some(SECOND)));
     }
 }

@@ -1,6 +1,4 @@
-//! How the driver takes in what it is told about members: news goes to foca and on to others, the rest nowhere.
-//!
-//! Called for each packet and each exchange of states. Pure. Bounds: what one packet or message holds.
+//! Applies member updates: new ones go to foca and are rebroadcast, stale ones are dropped.
 
 use foca::Header;
 use foca::Member;
@@ -8,206 +6,205 @@ use foca::Message;
 use foca::State;
 use foca::Timer;
 
-use super::Driver;
+use super::SwimDriver;
 use crate::membership::Identity;
-use crate::membership::member_index::Verdict;
-use crate::membership::message::present;
+use crate::membership::member_index::UpdateStatus;
+use crate::membership::message::is_active;
 use crate::membership::tuning;
-use super::confirm_down::ASKERS_MAX;
-use super::probe::FAILED;
+use super::confirm_down::MAX_CONFIRM_CLUSTER_SIZE;
+use super::probe::PROBE_TIMEOUT;
 
-/// News from an exchange is passed on only if it is no more than this: who learns a whole cluster is the one who
-/// did not know it.
-const PASS_ON_MAX: usize = 32;
+/// Largest push/pull batch that is rebroadcast. A larger batch means that this node was the one
+/// behind.
+const MAX_REBROADCAST_BATCH: usize = 32;
 
-/// Whether news is passed on.
+/// Whether applied updates are gossiped to other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PassOn {
-    /// In the next packets.
+pub(super) enum Rebroadcast {
     Yes,
-    /// Not: the others know it, or should not.
     No,
-    /// If it is not much.
+    /// Only if at most [`MAX_REBROADCAST_BATCH`] updates are new.
     IfFew,
 }
 
-impl Driver {
-    /// What a packet says besides what foca makes of its message.
-    pub(super) fn take_in(&mut self, header: &Header<Identity>, updates: Vec<Member<Identity>>) {
+impl SwimDriver {
+    /// Applies a packet's liveness evidence and piggybacked updates.
+    pub(super) fn handle_swim_packet(&mut self, header: &Header<Identity>, updates: Vec<Member<Identity>>) {
         let key = header.dst.key();
         if key != 0 && key != self.foca.identity().key() {
             return;
         }
         let src = &header.src;
-        self.lifeline.hear(src.key(), self.now);
-        self.checks.hear(src.key());
-        self.hearsay.settle(src.key());
-        self.forgive(src);
-        self.learn(vec![Member::new(src.clone(), header.src_incarnation, State::Alive)], PassOn::Yes);
-        // Who is down may be outdated in all it says. foca will tell it.
+        self.local_health.record_packet(src.key(), self.now);
+        self.detector.on_packet(src.key());
+        self.down_reports.remove(src.key());
+        self.revert_local_down(src);
+        self.apply_updates(vec![Member::new(src.clone(), header.src_incarnation, State::Alive)], Rebroadcast::Yes);
+        // Updates from a down member may be stale. foca notifies the sender that it is down.
         if !self.index.is_active(src) {
             return;
         }
-        if self.lifeline.is_connected(self.now) {
-            self.believe(&updates);
+        if self.local_health.is_connected(self.now) {
+            self.reconcile_local_down(&updates);
         }
-        let updates = self.question_deaths(src.key(), updates);
-        self.learn(updates, PassOn::Yes);
+        let updates = self.defer_down_reports(src.key(), updates);
+        self.apply_updates(updates, Rebroadcast::Yes);
         match &header.message {
-            Message::Ack(_) => self.answered(src),
+            Message::Ack(_) => self.on_ack(src),
             Message::ForwardedAck { origin, .. } => {
-                self.lifeline.answer(src.key(), self.now);
-                self.answered(origin);
+                self.local_health.record_ack(src.key(), self.now);
+                self.on_ack(origin);
             }
             _ => {}
         }
     }
 
-    /// Learns what another node has exported. It is not passed on: the others know it already.
+    /// Applies another node's state without rebroadcasting it.
     #[cfg(test)]
-    pub(super) fn import(&mut self, known: Vec<Member<Identity>>, now: std::time::Duration) {
-        self.observe(now);
-        self.learn(known, PassOn::No);
-        self.settle();
+    pub(super) fn import(&mut self, members: Vec<Member<Identity>>, now: std::time::Duration) {
+        self.advance_clock(now);
+        self.apply_updates(members, Rebroadcast::No);
+        self.flush_outbox();
     }
 
-    /// Gives news to foca; how much of it was news.
-    pub(super) fn learn(&mut self, told: Vec<Member<Identity>>, pass_on: PassOn) -> usize {
-        let mut news: Vec<Member<Identity>> = Vec::new();
-        for update in told {
+    /// Passes new updates to foca and returns their count.
+    pub(super) fn apply_updates(&mut self, updates: Vec<Member<Identity>>, rebroadcast: Rebroadcast) -> usize {
+        let mut accepted: Vec<Member<Identity>> = Vec::new();
+        for update in updates {
             let id = update.id();
             if id.node.is_none() {
                 continue;
             }
             if id.key() == self.foca.identity().key() {
-                self.learn_of_self(update);
+                self.apply_self_update(update);
                 continue;
             }
-            let is_news = match self.index.judge(&update) {
-                Verdict::News => true,
-                Verdict::Old => false,
-                Verdict::Contest => self.find(id.key()).is_some_and(|known| id.beats(known.id())),
+            let is_new = match self.index.classify(&update) {
+                UpdateStatus::New => true,
+                UpdateStatus::Stale => false,
+                UpdateStatus::Conflict => self.find_member(id.key()).is_some_and(|current| id.supersedes(current.id())),
             };
-            if is_news {
-                self.set_known(&update);
-                news.push(update);
+            if is_new {
+                self.index_update(&update);
+                accepted.push(update);
             }
         }
-        let count = news.len();
+        let count = accepted.len();
         if count == 0 {
             return 0;
         }
-        let settings = tuning::settings(self.class);
-        if pass_on == PassOn::Yes || (pass_on == PassOn::IfFew && count <= PASS_ON_MAX) {
-            for update in &news {
+        let settings = tuning::settings(self.size_class);
+        if rebroadcast == Rebroadcast::Yes || (rebroadcast == Rebroadcast::IfFew && count <= MAX_REBROADCAST_BATCH) {
+            for update in &accepted {
                 let is_join = update.state() == State::Alive && update.incarnation() == 0;
-                self.outbox.news.add(update, if is_join { settings.tell_joins } else { settings.tell });
+                self.outbox.broadcasts.add(update, if is_join { settings.max_join_transmits } else { settings.max_transmits });
             }
         }
-        let outcome = self.foca.apply_many(news.into_iter(), false, &mut self.outbox);
-        Self::note("news", outcome);
+        let result = self.foca.apply_many(accepted.into_iter(), false, &mut self.outbox);
+        Self::log_foca_error("member updates", result);
         count
     }
 
-    /// Keeps the index and the checks in step with what foca will be told.
-    fn set_known(&mut self, update: &Member<Identity>) {
+    /// Keeps the index and the failure detector consistent with foca.
+    fn index_update(&mut self, update: &Member<Identity>) {
         let key = update.id().key();
-        let was_suspect = self.index.get(key).is_some_and(|known| known.state() == State::Suspect);
+        let was_suspect = self.index.get(key).is_some_and(|current| current.state() == State::Suspect);
         self.index.set(update);
-        self.unshared.remove(&key);
-        self.hearsay.settle(key);
-        // Of a change of mind about a suspect foca says nothing.
+        self.locally_down.remove(&key);
+        self.down_reports.remove(key);
+        // foca emits no notification when a suspicion is raised or cleared.
         self.outbox.members_changed |= was_suspect || update.state() == State::Suspect;
         if update.state() != State::Suspect {
-            self.checks.overtaken(update);
+            self.detector.cancel_if_superseded(update);
         }
     }
 
-    /// Somebody speaks of this node: foca refutes or rejoins. Of former generations there is nothing to say.
-    fn learn_of_self(&mut self, update: Member<Identity>) {
-        let own = self.foca.identity();
-        if update.id() == own {
-            let outcome = self.foca.apply_many(std::iter::once(update), false, &mut self.outbox);
-            Self::note("news about this node", outcome);
+    /// Handles an update about this node: foca refutes it or rejoins. Earlier generations are
+    /// ignored.
+    fn apply_self_update(&mut self, update: Member<Identity>) {
+        let local = self.foca.identity();
+        if update.id() == local {
+            let result = self.foca.apply_many(std::iter::once(update), false, &mut self.outbox);
+            Self::log_foca_error("update about local node", result);
         } else {
-            let down = !present(update.state());
-            self.defer_to(&update.id().clone(), down);
+            let down = !is_active(update.state());
+            self.yield_name_to(&update.id().clone(), down);
         }
     }
 
-    /// The entry of a name, by a search of the list.
-    pub(super) fn find(&self, key: u64) -> Option<&Member<Identity>> {
+    /// Looks up a member in foca's list. O(n).
+    pub(super) fn find_member(&self, key: u64) -> Option<&Member<Identity>> {
         self.index.get(key)?;
         self.foca.iter_membership_state().find(|member| member.id().key() == key)
     }
 
-    /// A member that this node took for down while it was cut off has been heard: that judgement was worth nothing.
-    fn forgive(&mut self, id: &Identity) {
-        if self.unshared.contains(&id.key()) && self.index.get(id.key()).is_some_and(|known| known.is(id)) {
-            self.unshared.remove(&id.key());
-            self.forget(id);
-            let outcome = self.foca.handle_timer(Timer::RemoveDown(id.clone()), &mut self.outbox);
-            Self::note("second thoughts", outcome);
+    /// Reverts a down state that this node assigned while it was isolated.
+    fn revert_local_down(&mut self, id: &Identity) {
+        if self.locally_down.contains(&id.key()) && self.index.get(id.key()).is_some_and(|current| current.matches(id)) {
+            self.locally_down.remove(&id.key());
+            self.reap_member(id);
+            let result = self.foca.handle_timer(Timer::RemoveDown(id.clone()), &mut self.outbox);
+            Self::log_foca_error("revert local down state", result);
         }
     }
 
-    /// Others say that these are present: they know better than a node that was cut off.
-    pub(super) fn believe(&mut self, told: &[Member<Identity>]) {
-        if !self.unshared.is_empty() {
-            told.iter().filter(|update| present(update.state())).for_each(|update| self.forgive(update.id()));
+    /// Reverts the local down state of members that a peer reports as active.
+    pub(super) fn reconcile_local_down(&mut self, updates: &[Member<Identity>]) {
+        if !self.locally_down.is_empty() {
+            updates.iter().filter(|update| is_active(update.state())).for_each(|update| self.revert_local_down(update.id()));
         }
     }
 
-    /// foca is about to forget this one, if it is down.
-    pub(super) fn forget(&mut self, id: &Identity) {
-        if self.index.get(id.key()).is_some_and(|known| known.is(id) && !known.is_active()) {
+    /// Removes a down member that foca is about to reap.
+    pub(super) fn reap_member(&mut self, id: &Identity) {
+        if self.index.get(id.key()).is_some_and(|current| current.matches(id) && !current.is_active()) {
             self.index.remove(id.key());
-            self.outbox.news.remove(id.key());
+            self.outbox.broadcasts.remove(id.key());
         }
     }
 
-    /// Keeps back the deaths among these that `teller` should not be believed at its word.
-    pub(super) fn question_deaths(&mut self, teller: u64, told: Vec<Member<Identity>>) -> Vec<Member<Identity>> {
-        if self.index.active() >= ASKERS_MAX || told.iter().all(|update| update.state() != State::Down) {
-            return told;
+    /// Defers the down reports that need confirmation and returns the remaining updates.
+    pub(super) fn defer_down_reports(&mut self, sender: u64, updates: Vec<Member<Identity>>) -> Vec<Member<Identity>> {
+        if self.index.num_active() >= MAX_CONFIRM_CLUSTER_SIZE || updates.iter().all(|update| update.state() != State::Down) {
+            return updates;
         }
-        told.into_iter().filter(|update| !self.keep_back(teller, update)).collect()
+        updates.into_iter().filter(|update| !self.try_defer_down_report(sender, update)).collect()
     }
 
-    fn keep_back(&mut self, teller: u64, update: &Member<Identity>) -> bool {
+    fn try_defer_down_report(&mut self, sender: u64, update: &Member<Identity>) -> bool {
         let (id, key) = (update.id(), update.id().key());
-        if update.state() != State::Down || key == teller || !self.index.is_active(id) {
+        if update.state() != State::Down || key == sender || !self.index.is_active(id) {
             return false;
         }
-        if self.hearsay.contains(key) {
+        if self.down_reports.contains(key) {
             return true;
         }
-        let likely = self.checks.begun(key).is_some_and(|begun| begun + FAILED <= self.now);
-        if likely || !self.hearsay.try_insert(update, self.now) {
+        let corroborated = self.detector.started_at(key).is_some_and(|begun| begun + PROBE_TIMEOUT <= self.now);
+        if corroborated || !self.down_reports.try_insert(update, self.now) {
             return false;
         }
-        // Whoever cannot reach it should not wait for this node to find that out too.
-        self.outbox.news.add(update, tuning::settings(self.class).tell);
-        self.run_hearsay();
+        // Forward the report now so that peers confirm it in parallel.
+        self.outbox.broadcasts.add(update, tuning::settings(self.size_class).max_transmits);
+        self.poll_down_reports();
         true
     }
 
     /// Applies confirmed down reports and pings the members whose reports are pending.
-    pub(super) fn run_hearsay(&mut self) {
-        for down in self.hearsay.take_confirmed(self.now) {
-            self.learn(vec![down], PassOn::No);
+    pub(super) fn poll_down_reports(&mut self) {
+        for down in self.down_reports.take_confirmed(self.now) {
+            self.apply_updates(vec![down], Rebroadcast::No);
         }
-        for down in self.hearsay.poll_pings(self.now) {
+        for down in self.down_reports.poll_pings(self.now) {
             let id = down.id().clone();
             self.ping(&id, 0, Some(down));
         }
     }
 
-    /// A member has said goodbye. A word about another life than the one known here changes nothing.
-    pub(super) fn left(&mut self, who: &Identity) {
-        let known = self.find(who.key()).filter(|member| member.id().same_process(who));
-        let Some(known) = known.filter(|known| present(known.state()) && !known.id().beats(who)) else { return };
-        let down = Member::new(known.id().clone(), known.incarnation(), State::Down);
-        self.learn(vec![down], PassOn::Yes);
+    /// Handles a graceful leave. Ignores messages from another process or an earlier generation.
+    pub(super) fn on_leave(&mut self, id: &Identity) {
+        let current = self.find_member(id.key()).filter(|member| member.id().same_process(id));
+        let Some(current) = current.filter(|current| is_active(current.state()) && !current.id().supersedes(id)) else { return };
+        let down = Member::new(current.id().clone(), current.incarnation(), State::Down);
+        self.apply_updates(vec![down], Rebroadcast::Yes);
     }
 }

@@ -1,18 +1,15 @@
-//! Drives foca without a socket or a clock: packets and the time go in, packets and changes come out.
+//! I/O-free SWIM state machine built on foca: consumes packets and time, and emits effects.
 //!
-//! Called by the gossip thread and, on a virtual clock, by the simulation; calls foca. Pure: `now` is the time
-//! since some moment before the start, randomness is one seed. Bounds: the member list, one timer of each
-//! kind and down member, the news that waits, [`failure_detector::CHECKS_MAX`] checks, effects drained after each call.
+//! `now` is measured from an arbitrary origin and all randomness comes from one seed, so the driver
+//! also runs in deterministic simulations.
 //!
-//! foca probes, lists members, refutes and rejoins. Around it stand habits of the driver's own:
+//! foca schedules probes, stores the member list, refutes suspicions and rejoins. The driver adds:
 //!
-//! - It judges each update first and shows foca only news (`learn`), because foca searches its list for each.
-//! - It tells news itself, deaths before joins (`News`), and states as a whole over TCP (`exchange`).
-//! - foca never suspects. The driver repeats an unanswered probe, then checks the member by all ways there are, and declares it
-//!   down only if it could have heard it: see `check`.
-//! - It announces to the seeds and to down members for ever, says goodbye to each member itself, tells a node that
-//!   speaks under a taken name who holds that name, and falls silent when told so itself.
-//! - After a pause of its own process it starts its timers and checks anew, so that a frozen node does not accuse the others.
+//! - Filtering of stale updates, because foca does a linear search for each update.
+//! - A prioritized broadcast queue, and push/pull anti-entropy over TCP.
+//! - A Lifeguard-style failure detector that replaces foca's suspicion mechanism.
+//! - Announcements to seeds and down members, direct leave messages and name conflict resolution.
+//! - Pause detection, so that a node that was frozen does not suspect healthy peers.
 
 mod announce;
 mod failure_detector;
@@ -31,14 +28,14 @@ use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::Duration;
 
-pub use effects::Effect;
-pub use effects::Look;
+pub use effects::SwimEffect;
+pub use effects::TcpProbeKind;
 pub use effects::MemberView;
-pub use effects::Outranked;
+pub use effects::NameConflict;
 pub use effects::Peer;
-pub use effects::Proof;
-pub use effects::VERIFY_MAX;
-pub use push_pull::EXCHANGE_MAX;
+pub use effects::TcpProbeResult;
+pub use effects::TCP_PROBE_TIMEOUT;
+pub use push_pull::MAX_PUSH_PULL_BYTES;
 use foca::Foca;
 use foca::Member;
 use foca::PostcardCodec;
@@ -50,358 +47,353 @@ use rand::rngs::StdRng;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
-use failure_detector::Checks;
-use push_pull::Schedule;
-use confirm_down::Hearsay;
-use local_health::Lifeline;
+use failure_detector::FailureDetector;
+use push_pull::PushPullSchedule;
+use confirm_down::PendingDownReports;
+use local_health::LocalHealth;
 use self::probe::Probe;
 use super::Identity;
 use super::identity::NameKey;
-use super::identity::place;
-use super::member_index::Index;
+use super::identity::address_hash;
+use super::member_index::MemberIndex;
 use super::message;
-use super::message::Opened;
-use super::message::Rumour;
-use super::record_broadcast::RumourBook;
+use super::message::GossipPayload;
+use super::message::RecordBroadcast;
+use super::record_broadcast::RecordBroadcastHandler;
 use super::foca_runtime::Outbox;
 use super::tuning;
 use crate::record::RecordDelta;
-use crate::security::Dropped;
-use super::message::Word;
+use crate::security::DropReason;
+use super::message::ControlMessage;
 use self::announce::Announcer;
 
-/// The driver wants to be ticked at least this often; a longer silence is a pause of the process.
-const TICK_MAX: Duration = Duration::from_millis(100);
-/// A gap of this length means that what others said meanwhile may be lost: nothing counts that was waited for.
-const PAUSE_MIN: Duration = Duration::from_millis(2 * tuning::PROBE_PERIOD.as_millis() as u64);
-/// A gap of this length is a stutter: what is waited for may take as much longer.
-const LATE_MIN: Duration = Duration::from_millis(3 * TICK_MAX.as_millis() as u64);
-/// A tick that comes this much too late means a busy machine, for a while.
-const BUSY_MIN: Duration = Duration::from_millis(50);
-const BUSY_KEPT: Duration = Duration::from_secs(1);
+const MAX_TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// A gap between ticks this long is a pause: acks may have been lost, so liveness checks restart.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(2 * tuning::PROBE_PERIOD.as_millis() as u64);
+/// A gap between ticks this long is a stall: deadlines are extended by the gap.
+const STALL_THRESHOLD: Duration = Duration::from_millis(3 * MAX_TICK_INTERVAL.as_millis() as u64);
+/// A tick this late marks the node as lagging for [`LAG_COOLDOWN`].
+const LAG_THRESHOLD: Duration = Duration::from_millis(50);
+const LAG_COOLDOWN: Duration = Duration::from_secs(1);
 /// Maximum number of members notified directly of a graceful leave.
 const LEAVE_FANOUT: usize = 256;
 /// Gossip rounds, of three packets each, that notify the remaining members.
 const LEAVE_GOSSIP_ROUNDS: usize = 3;
 
-/// SWIM for one node.
-pub struct Driver {
-    foca: Foca<Identity, PostcardCodec, StdRng, RumourBook>,
+/// SWIM state machine of one node.
+pub struct SwimDriver {
+    foca: Foca<Identity, PostcardCodec, StdRng, RecordBroadcastHandler>,
     outbox: Outbox,
-    rumours: mpsc::Receiver<Rumour>,
+    record_broadcasts: mpsc::Receiver<RecordBroadcast>,
     rng: StdRng,
     announcer: Announcer,
-    index: Index,
-    /// Members that this node took for down while it was cut off itself; nobody was told.
-    unshared: BTreeSet<u64>,
+    index: MemberIndex,
+    /// Members marked down while this node was isolated. Their state is not gossiped.
+    locally_down: BTreeSet<u64>,
     probe: Option<Probe>,
-    checks: Checks,
-    hearsay: Hearsay,
-    /// Until then this node's timers count as late.
-    late_until: Duration,
-    lifeline: Lifeline,
-    exchange: Schedule,
-    class: usize,
+    detector: FailureDetector,
+    down_reports: PendingDownReports,
+    lagging_until: Duration,
+    local_health: LocalHealth,
+    push_pull: PushPullSchedule,
+    size_class: usize,
     now: Duration,
     next_gossip: Duration,
     rejoins: VecDeque<Duration>,
-    clash_told: Duration,
-    silent: bool,
-    effects: Vec<Effect>,
+    last_duplicate_notice: Duration,
+    stopped: bool,
+    effects: Vec<SwimEffect>,
 }
 
-impl std::fmt::Debug for Driver {
+impl std::fmt::Debug for SwimDriver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Driver({:?}, {} members)", self.foca.identity(), self.index.active())
+        write!(f, "Driver({:?}, {} members)", self.foca.identity(), self.index.num_active())
     }
 }
 
-impl Driver {
-    /// A node that knows nobody yet.
+impl SwimDriver {
+    /// Creates a driver with an empty member list.
     #[must_use]
     pub fn new(identity: Identity, seed: u64, now: Duration) -> Self {
-        let (told, rumours) = mpsc::channel();
+        let (broadcast_tx, record_broadcasts) = mpsc::channel();
         let mut rng = StdRng::seed_from_u64(seed);
-        let inner = StdRng::seed_from_u64(rng.random());
-        let class = tuning::class(1, 0);
+        let foca_rng = StdRng::seed_from_u64(rng.random());
+        let size_class = tuning::size_class(1, 0);
         Self {
             foca: Foca::with_custom_broadcast(
                 identity,
-                tuning::config(class),
-                inner,
+                tuning::foca_config(size_class),
+                foca_rng,
                 PostcardCodec,
-                RumourBook::new(told),
+                RecordBroadcastHandler::new(broadcast_tx),
             ),
             outbox: Outbox::default(),
-            rumours,
+            record_broadcasts,
             rng,
             announcer: Announcer::new(now),
-            index: Index::default(),
-            unshared: BTreeSet::new(),
+            index: MemberIndex::default(),
+            locally_down: BTreeSet::new(),
             probe: None,
-            checks: Checks::default(),
-            hearsay: Hearsay::default(),
-            late_until: Duration::ZERO,
-            lifeline: Lifeline::default(),
-            exchange: Schedule::default(),
-            class,
+            detector: FailureDetector::default(),
+            down_reports: PendingDownReports::default(),
+            lagging_until: Duration::ZERO,
+            local_health: LocalHealth::default(),
+            push_pull: PushPullSchedule::default(),
+            size_class,
             now,
             next_gossip: now,
             rejoins: VecDeque::new(),
-            clash_told: Duration::ZERO,
-            silent: false,
+            last_duplicate_notice: Duration::ZERO,
+            stopped: false,
             effects: Vec::new(),
         }
     }
 
-    /// This node as gossip names it now; the generation may have risen.
+    /// This node's current identity. The generation increases on each rejoin.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         self.foca.identity()
     }
 
-    /// All members except this node, by name; down ones are not among them. Made for each call.
+    /// Builds a map of the alive and suspect members, excluding this node.
     #[must_use]
     pub fn members(&self) -> BTreeMap<NodeId, MemberView> {
-        self.foca.iter_members().filter_map(view).collect()
+        self.foca.iter_members().filter_map(member_view).collect()
     }
 
-    /// How many members there are beside this node. In constant time.
+    /// Number of alive and suspect members, excluding this node. O(1).
     #[must_use]
     pub fn member_count(&self) -> usize {
-        self.index.active()
+        self.index.num_active()
     }
 
-    /// A number that two drivers share when they know the same members in the same lives, themselves included. In
-    /// constant time.
+    /// Hash of the names and incarnations of all active members, including this node. O(1).
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         self.index.fingerprint(self.foca.identity())
     }
 
-    /// What this driver knows of a name: the life, and whether that is down. In constant time.
+    /// Returns a known member's incarnation and whether it is down. O(1).
     #[must_use]
-    pub fn knows(&self, node: &NodeId) -> Option<(Incarnation, bool)> {
-        let own = self.foca.identity();
-        if own.node.as_ref() == Some(node) {
-            return Some((own.incarnation, false));
+    pub fn member_status(&self, node: &NodeId) -> Option<(Incarnation, bool)> {
+        let local = self.foca.identity();
+        if local.node.as_ref() == Some(node) {
+            return Some((local.incarnation, false));
         }
-        self.index.get(NameKey::of(node).number()).map(|known| (known.incarnation(), !known.is_active()))
+        self.index.get(NameKey::from_name(node).as_u64()).map(|entry| (entry.incarnation(), !entry.is_active()))
     }
 
-    /// What is to be done since the last call.
-    pub fn take_effects(&mut self) -> Vec<Effect> {
+    /// Drains the pending effects.
+    pub fn take_effects(&mut self) -> Vec<SwimEffect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// When [`Driver::tick`] wants to be called next, at the latest.
+    /// Deadline for the next call to [`Self::tick`].
     #[must_use]
     pub fn next_tick(&self) -> Duration {
-        let mut next = self.now + TICK_MAX;
-        let gossip = self.has_news().then_some(self.next_gossip);
+        let mut next = self.now + MAX_TICK_INTERVAL;
+        let gossip = self.has_pending_broadcasts().then_some(self.next_gossip);
         let probe = self.probe.as_ref().and_then(Probe::next_deadline);
-        let due = [self.outbox.timers.next(), gossip, probe, self.checks.next(), self.exchange.next()];
-        let due = due.into_iter().chain([self.hearsay.next()]);
+        let due = [self.outbox.timers.next_deadline(), gossip, probe, self.detector.next_deadline(), self.push_pull.next_deadline()];
+        let due = due.into_iter().chain([self.down_reports.next_deadline()]);
         for at in due.flatten() {
             next = next.min(at);
         }
         next
     }
 
-    /// Replaces the addresses to announce to; the next tick announces if nobody is known.
+    /// Replaces the seed addresses. A node without peers announces to them on the next tick.
     pub fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
         self.announcer.set_seeds(seeds);
-        if self.index.active() == 0 {
+        if self.index.num_active() == 0 {
             self.announcer.schedule_seeds(self.now);
         }
     }
 
-    /// Fires what is due.
+    /// Runs all timers that are due.
     pub fn tick(&mut self, now: Duration) {
-        self.observe(now);
-        self.watch_probe();
+        self.advance_clock(now);
+        self.poll_probe();
         while let Some(timer) = self.outbox.timers.pop_due(now) {
             match &timer {
-                Timer::ProbeRandomMember(_) => self.conclude_probe(),
-                Timer::RemoveDown(id) => self.forget(id),
+                Timer::ProbeRandomMember(_) => self.end_probe_period(),
+                Timer::RemoveDown(id) => self.reap_member(id),
                 _ => {}
             }
-            let outcome = self.foca.handle_timer(timer, &mut self.outbox);
-            Self::note("timer", outcome);
-            self.adopt_probe();
+            let result = self.foca.handle_timer(timer, &mut self.outbox);
+            Self::log_foca_error("timer", result);
+            self.track_new_probe();
         }
         self.run_checks();
-        self.run_hearsay();
+        self.poll_down_reports();
         self.announce_when_due();
-        self.exchange_when_due();
+        self.push_pull_when_due();
         self.gossip_when_due();
-        self.settle();
+        self.flush_outbox();
     }
 
-    /// Takes an opened datagram that came from `from`.
-    pub fn receive(&mut self, from: SocketAddr, payload: &[u8], now: Duration) -> Result<(), Dropped> {
-        self.observe(now);
-        match message::open(payload)? {
-            Opened::Word(word) => self.hear(from, word),
-            Opened::Swim { header, updates, head, tail } => {
-                if self.name_is_clear(from, &header.src, &updates) {
-                    self.take_in(&header, updates);
-                    let shown = message::without_updates(head, tail, &header.message);
-                    let outcome = self.foca.handle_data(&shown, &mut self.outbox);
-                    Self::note("packet", outcome);
+    /// Handles a decrypted datagram.
+    pub fn receive(&mut self, from: SocketAddr, payload: &[u8], now: Duration) -> Result<(), DropReason> {
+        self.advance_clock(now);
+        match message::decode(payload)? {
+            GossipPayload::Control(control) => self.handle_control(from, control),
+            GossipPayload::Swim { header, updates, head, tail } => {
+                if self.check_name_claims(from, &header.src, &updates) {
+                    self.handle_swim_packet(&header, updates);
+                    let stripped = message::without_updates(head, tail, &header.message);
+                    let result = self.foca.handle_data(&stripped, &mut self.outbox);
+                    Self::log_foca_error("packet", result);
                 }
             }
         }
-        self.settle();
+        self.flush_outbox();
         Ok(())
     }
 
-    /// Spreads the news that this node's record has a new version, and how it differs where that is little.
+    /// Broadcasts a new version of this node's record, with the delta if it is small.
     pub fn announce_version(&mut self, version: u64, delta: Option<RecordDelta>) {
-        let own = self.foca.identity();
-        let Some(node) = own.node.clone() else { return };
-        let (incarnation, place) = (own.incarnation, place(own.address()));
-        let rumour = Rumour { node, incarnation, place, version, delta, teller: None };
-        match rmp_serde::to_vec(&rumour) {
-            Ok(bytes) => Self::note("rumour", self.foca.add_broadcast(&bytes).map(|_news| ())),
-            Err(error) => tracing::error!(%error, "a rumour does not encode"),
+        let local = self.foca.identity();
+        let Some(node) = local.node.clone() else { return };
+        let (incarnation, addr_hash) = (local.incarnation, address_hash(local.address()));
+        let broadcast = RecordBroadcast { node, incarnation, addr_hash, version, delta, sender: None };
+        match rmp_serde::to_vec(&broadcast) {
+            Ok(bytes) => Self::log_foca_error("record broadcast", self.foca.add_broadcast(&bytes).map(|_added| ())),
+            Err(error) => tracing::error!(%error, "failed to encode record broadcast"),
         }
-        // What this node says itself is no news to it.
-        while self.rumours.try_recv().is_ok() {}
-        // The first three hear it now and not at the next round of gossip.
-        let outcome = self.foca.broadcast(&mut self.outbox);
-        Self::note("rumour", outcome);
-        self.settle();
+        // Discard the local echo of the broadcast.
+        while self.record_broadcasts.try_recv().is_ok() {}
+        // Send to the first three peers without waiting for the next gossip round.
+        let result = self.foca.broadcast(&mut self.outbox);
+        Self::log_foca_error("record broadcast", result);
+        self.flush_outbox();
     }
 
-    /// All that is known about members, down ones included, for a node that joins.
+    /// Returns the state that this node shares with peers, including down members.
     #[cfg(test)]
     fn export(&self) -> Vec<Member<Identity>> {
-        let known = self.foca.iter_membership_state().filter(|member| !self.unshared.contains(&member.id().key()));
-        known.cloned().chain([self.own_member()]).collect()
+        let members = self.foca.iter_membership_state().filter(|member| !self.locally_down.contains(&member.id().key()));
+        members.cloned().chain([self.local_member()]).collect()
     }
 
-    /// Says goodbye. The driver is of no use afterwards.
-    ///
-    /// Notifies members directly, because the random members that foca gossips to may all have just failed.
+    /// Leaves the cluster gracefully. The driver sends nothing afterwards.
     pub fn leave(&mut self, now: Duration) {
-        self.observe(now);
+        self.advance_clock(now);
         let members = self.foca.iter_members();
-        let mut told: Vec<_> =
+        let mut targets: Vec<_> =
             members.map(|member| (member.state() == State::Suspect, member.id().address())).collect();
-        // Those that look alive first.
-        told.sort_by_key(|(suspect, _)| *suspect);
-        let goodbye = Word::Leaving(self.foca.identity().clone());
-        for (_, address) in told.into_iter().take(LEAVE_FANOUT) {
-            self.say(address, &goodbye);
+        // Prefer alive members to suspects.
+        targets.sort_by_key(|(suspect, _)| *suspect);
+        let leave_message = ControlMessage::Leave(self.foca.identity().clone());
+        for (_, address) in targets.into_iter().take(LEAVE_FANOUT) {
+            self.send_control(address, &leave_message);
         }
-        let outcome = self.foca.leave_cluster(&mut self.outbox);
-        Self::note("goodbye", outcome);
+        let result = self.foca.leave_cluster(&mut self.outbox);
+        Self::log_foca_error("leave", result);
         for _ in 0..LEAVE_GOSSIP_ROUNDS {
-            let outcome = self.foca.gossip(&mut self.outbox);
-            Self::note("goodbye", outcome);
+            let result = self.foca.gossip(&mut self.outbox);
+            Self::log_foca_error("leave", result);
         }
-        self.settle();
-        self.silent = true;
+        self.flush_outbox();
+        self.stopped = true;
     }
 
-    fn own_member(&self) -> Member<Identity> {
-        Member::new(self.foca.identity().clone(), self.outbox.own_swim, State::Alive)
+    fn local_member(&self) -> Member<Identity> {
+        Member::new(self.foca.identity().clone(), self.outbox.swim_incarnation, State::Alive)
     }
 
-    /// Takes note of the time, and of a pause since the last time.
-    fn observe(&mut self, now: Duration) {
-        let gone = now.saturating_sub(self.now);
+    /// Advances the clock and compensates for any stall or pause since the previous call.
+    fn advance_clock(&mut self, now: Duration) {
+        let gap = now.saturating_sub(self.now);
         self.now = self.now.max(now);
         self.outbox.now = self.now;
-        if gone >= TICK_MAX + BUSY_MIN {
-            self.late_until = self.now + BUSY_KEPT;
+        if gap >= MAX_TICK_INTERVAL + LAG_THRESHOLD {
+            self.lagging_until = self.now + LAG_COOLDOWN;
         }
-        if gone < LATE_MIN {
+        if gap < STALL_THRESHOLD {
             return;
         }
-        self.hearsay.postpone(gone);
-        if gone < PAUSE_MIN {
-            self.lifeline.stutter();
-            self.checks.postpone(gone);
+        self.down_reports.postpone(gap);
+        if gap < PAUSE_THRESHOLD {
+            self.local_health.record_stall();
+            self.detector.postpone(gap);
             return;
         }
-        tracing::warn!(paused_ms = gone.as_millis(), "gossip was paused; its timers are postponed by as much");
-        self.outbox.timers.postpone(gone);
+        tracing::warn!(paused_ms = gap.as_millis(), "gossip thread was paused; postponing timers");
+        self.outbox.timers.postpone(gap);
         self.probe = None;
         self.restart_checks();
         self.announcer.schedule_seeds(self.now);
         self.announcer.schedule_down_members(self.now);
-        let outcome = self.foca.gossip(&mut self.outbox);
-        Self::note("gossip after a pause", outcome);
+        let result = self.foca.gossip(&mut self.outbox);
+        Self::log_foca_error("gossip after a pause", result);
     }
 
-    /// Whether this node's own timers ran late a moment ago.
-    fn is_late(&self) -> bool {
-        self.now < self.late_until
+    /// Whether this node's timers recently fired late.
+    fn is_lagging(&self) -> bool {
+        self.now < self.lagging_until
     }
 
-    fn has_news(&self) -> bool {
-        self.outbox.news.len() > 0 || self.foca.updates_backlog() > 0 || self.foca.custom_broadcast_backlog() > 0
+    fn has_pending_broadcasts(&self) -> bool {
+        self.outbox.broadcasts.len() > 0 || self.foca.updates_backlog() > 0 || self.foca.custom_broadcast_backlog() > 0
     }
 
     fn announce_when_due(&mut self) {
-        let alone = self.index.active() == 0;
+        let alone = self.index.num_active() == 0;
         for target in self.announcer.poll(|| self.foca.iter_membership_state(), alone, &mut self.rng, self.now) {
-            Self::note("announcement", self.foca.announce(target, &mut self.outbox));
+            Self::log_foca_error("announcement", self.foca.announce(target, &mut self.outbox));
         }
     }
 
-    /// Sends what is news to three members drawn at random.
+    /// Gossips pending broadcasts to three random members.
     fn gossip_when_due(&mut self) {
-        if self.now >= self.next_gossip && self.has_news() {
-            self.next_gossip = self.now + tuning::settings(self.class).gossip;
-            let outcome = self.foca.gossip(&mut self.outbox);
-            Self::note("gossip", outcome);
+        if self.now >= self.next_gossip && self.has_pending_broadcasts() {
+            self.next_gossip = self.now + tuning::settings(self.size_class).gossip_interval;
+            let result = self.foca.gossip(&mut self.outbox);
+            Self::log_foca_error("gossip", result);
         }
     }
 
-    /// Turns what foca has said during a call into effects.
-    fn settle(&mut self) {
+    /// Converts foca's buffered output into effects.
+    fn flush_outbox(&mut self) {
         if std::mem::take(&mut self.outbox.rejoined) {
-            self.rejoined();
+            self.on_rejoin();
         }
-        self.adopt_probe();
+        self.track_new_probe();
         for suspect in std::mem::take(&mut self.outbox.suspects) {
             self.begin_check(suspect, self.now);
         }
         if std::mem::take(&mut self.outbox.members_changed) {
-            self.resize();
+            self.on_cluster_size_changed();
             let changed = std::mem::take(&mut self.outbox.changed);
-            self.effects.push(Effect::MembersChanged(changed));
+            self.effects.push(SwimEffect::MembersChanged(changed));
         }
-        for rumour in self.rumours.try_iter() {
-            self.effects.push(Effect::Rumour(rumour));
+        for broadcast in self.record_broadcasts.try_iter() {
+            self.effects.push(SwimEffect::RecordBroadcast(broadcast));
         }
         let sends = std::mem::take(&mut self.outbox.sends);
-        if !self.silent {
-            self.effects.extend(sends.into_iter().map(|(to, payload)| Effect::Send { to, payload }));
+        if !self.stopped {
+            self.effects.extend(sends.into_iter().map(|(to, payload)| SwimEffect::Send { to, payload }));
         }
     }
 
-    fn resize(&mut self) {
-        self.exchange.members_are(self.index.active(), self.now);
-        let class = tuning::class(self.index.active() + 1, self.class);
-        if class != self.class {
-            self.class = class;
-            Self::note("sizing", self.foca.set_config(tuning::config(class)));
+    fn on_cluster_size_changed(&mut self) {
+        self.push_pull.set_member_count(self.index.num_active(), self.now);
+        let size_class = tuning::size_class(self.index.num_active() + 1, self.size_class);
+        if size_class != self.size_class {
+            self.size_class = size_class;
+            Self::log_foca_error("reconfigure", self.foca.set_config(tuning::foca_config(size_class)));
         }
     }
 
-    /// foca refuses what makes no sense to it, late packets above all. That is its job, and nobody's fault.
-    fn note(what: &str, outcome: Result<(), foca::Error>) {
-        if let Err(error) = outcome {
-            tracing::debug!(%error, what, "gossip refused");
+    /// Logs at debug level because foca routinely rejects input such as late packets.
+    fn log_foca_error(operation: &str, result: Result<(), foca::Error>) {
+        if let Err(error) = result {
+            tracing::debug!(%error, operation, "foca rejected operation");
         }
     }
 }
 
-fn view(member: &Member<Identity>) -> Option<(NodeId, MemberView)> {
+fn member_view(member: &Member<Identity>) -> Option<(NodeId, MemberView)> {
     let id = member.id();
     let node = id.node.clone()?;
     let (incarnation, address) = (id.incarnation, id.address());

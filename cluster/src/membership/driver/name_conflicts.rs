@@ -1,6 +1,4 @@
-//! The driver's rules about names: who may speak under one, who is told that it is taken, who falls silent.
-//!
-//! Called by the driver for each packet. Pure.
+//! Detects and resolves conflicts between processes that use the same node name.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,158 +6,159 @@ use std::time::Duration;
 use foca::Member;
 use starling_ids::NodeId;
 
-use super::Driver;
-use super::Effect;
-use super::Outranked;
+use super::SwimDriver;
+use super::SwimEffect;
+use super::NameConflict;
 use crate::membership::Identity;
 use crate::membership::identity::NameKey;
 use crate::membership::message;
-use crate::membership::message::Word;
-use crate::membership::message::present;
+use crate::membership::message::ControlMessage;
+use crate::membership::message::is_active;
 
-/// This many rejoins within [`CLASH_WINDOW`] are no network trouble: somebody else holds the name.
-const CLASH_REJOINS: usize = 6;
-const CLASH_WINDOW: Duration = Duration::from_secs(10);
-/// Holders of names are told of their rivals no more often than this, by one node.
-const CLASH_TELL: Duration = Duration::from_millis(200);
-/// So often the one that gives a name up says so to its holder: packets get lost.
-const LAST_WORDS: usize = 3;
+/// This many rejoins within [`REJOIN_WINDOW`] indicate a name conflict rather than network trouble.
+const MAX_REJOINS: usize = 6;
+const REJOIN_WINDOW: Duration = Duration::from_secs(10);
+/// Minimum interval between duplicate-name notices from this node.
+const DUPLICATE_NOTICE_INTERVAL: Duration = Duration::from_millis(200);
+/// Copies of the notice that the losing process sends to the owner, to tolerate packet loss.
+const DUPLICATE_NOTICE_COPIES: usize = 3;
 
-impl Driver {
-    /// Answers a question about a name, or learns that the own one is taken.
-    pub(super) fn hear(&mut self, from: SocketAddr, word: Word) {
-        match word {
-            Word::WhoIs(node) => {
-                let holder = self.holder(&node);
-                self.say(from, &Word::Holder(node, holder));
+impl SwimDriver {
+    pub(super) fn handle_control(&mut self, from: SocketAddr, control: ControlMessage) {
+        match control {
+            ControlMessage::NameLookup(node) => {
+                let owner = self.name_owner(&node);
+                self.send_control(from, &ControlMessage::NameOwner(node, owner));
             }
-            Word::Outranked(holder, down) => self.defer_to(&holder, down),
-            Word::Leaving(who) => self.left(&who),
-            Word::Rival(rival) => self.told_of_rival(rival),
-            // Answers are for a node that has not joined yet.
-            Word::Holder(..) => {}
+            ControlMessage::NameTaken(owner, down) => self.yield_name_to(&owner, down),
+            ControlMessage::Leave(id) => self.on_leave(&id),
+            ControlMessage::DuplicateName(duplicate) => self.on_duplicate_name(duplicate),
+            // Lookup responses matter only before joining.
+            ControlMessage::NameOwner(..) => {}
         }
     }
 
-    pub(super) fn say(&mut self, to: SocketAddr, word: &Word) {
-        match message::word(word) {
+    pub(super) fn send_control(&mut self, to: SocketAddr, control: &ControlMessage) {
+        match message::encode_control(control) {
             Ok(payload) => self.outbox.send(to, payload),
-            Err(error) => tracing::error!(%error, "a gossip word does not encode"),
+            Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
         }
     }
 
-    /// The identity that holds a name, and whether it is down.
-    pub(super) fn holder(&self, node: &NodeId) -> Option<(Identity, bool)> {
-        let own = self.foca.identity();
-        if own.node.as_ref() == Some(node) {
-            return Some((own.clone(), false));
+    /// Returns the identity that owns a name, and whether it is down.
+    pub(super) fn name_owner(&self, node: &NodeId) -> Option<(Identity, bool)> {
+        let local = self.foca.identity();
+        if local.node.as_ref() == Some(node) {
+            return Some((local.clone(), false));
         }
-        let known = self.find(NameKey::of(node).number())?;
-        Some((known.id().clone(), !present(known.state())))
+        let member = self.find_member(NameKey::from_name(node).as_u64())?;
+        Some((member.id().clone(), !is_active(member.state())))
     }
 
-    /// Whether nobody in this packet speaks under, or about, a name that another process holds with better right.
-    pub(super) fn name_is_clear(&mut self, from: SocketAddr, src: &Identity, updates: &[Member<Identity>]) -> bool {
-        let own = self.foca.identity().clone();
-        let claims = std::iter::once((src, false)).chain(updates.iter().map(|m| (m.id(), !present(m.state()))));
+    /// Resolves any name conflict that a packet reveals. Returns `false` if the packet must be
+    /// dropped.
+    pub(super) fn check_name_claims(&mut self, from: SocketAddr, src: &Identity, updates: &[Member<Identity>]) -> bool {
+        let local = self.foca.identity().clone();
+        let claims = std::iter::once((src, false)).chain(updates.iter().map(|m| (m.id(), !is_active(m.state()))));
         for (claim, down) in claims {
-            if claim.key() == own.key() && !claim.same_process(&own) && claim.beats(&own) {
-                self.defer_to(claim, down);
+            if claim.key() == local.key() && !claim.same_process(&local) && claim.supersedes(&local) {
+                self.yield_name_to(claim, down);
                 return false;
             }
         }
-        if src.same_process(&own) {
+        if src.same_process(&local) {
             return false;
         }
-        // Nearly always the sender is who it is known to be, and nobody needs to search for it.
-        if self.index.get(src.key()).is_some_and(|known| known.is(src)) {
+        // Fast path: a known sender needs no linear search.
+        if self.index.get(src.key()).is_some_and(|member| member.matches(src)) {
             return true;
         }
-        let holder = src.node.as_ref().and_then(|node| self.holder(node));
-        match holder {
-            Some((holder, down)) if !holder.same_process(src) && holder.beats(src) => {
-                self.tell_of_rival(&holder, down, src);
-                self.say(from, &Word::Outranked(holder, down));
+        let owner = src.node.as_ref().and_then(|node| self.name_owner(node));
+        match owner {
+            Some((owner, down)) if !owner.same_process(src) && owner.supersedes(src) => {
+                self.notify_name_owner(&owner, down, src);
+                self.send_control(from, &ControlMessage::NameTaken(owner, down));
                 false
             }
             _ => true,
         }
     }
 
-    /// The holder of a name should know that another process tried to take it; the same address is only a late packet
-    /// of an earlier life.
-    fn tell_of_rival(&mut self, holder: &Identity, down: bool, rival: &Identity) {
-        if down || holder.address() == rival.address() {
+    /// Notifies a name's owner of a duplicate. A claim from the owner's address is only a late
+    /// packet from an earlier incarnation.
+    fn notify_name_owner(&mut self, owner: &Identity, down: bool, duplicate: &Identity) {
+        if down || owner.address() == duplicate.address() {
             return;
         }
-        if holder.key() == self.foca.identity().key() {
-            self.told_of_rival(rival.clone());
-        } else if self.now >= self.clash_told + CLASH_TELL {
-            self.clash_told = self.now;
-            self.say(holder.address(), &Word::Rival(rival.clone()));
+        if owner.key() == self.foca.identity().key() {
+            self.on_duplicate_name(duplicate.clone());
+        } else if self.now >= self.last_duplicate_notice + DUPLICATE_NOTICE_INTERVAL {
+            self.last_duplicate_notice = self.now;
+            self.send_control(owner.address(), &ControlMessage::DuplicateName(duplicate.clone()));
         }
     }
 
-    /// The rival has given the name up, or will: also one that would outrank this node is refused before it joins.
-    fn told_of_rival(&mut self, rival: Identity) {
-        let own = self.foca.identity();
-        if rival.key() == own.key() && rival.address() != own.address() {
-            self.effects.push(Effect::NameClash(rival));
+    /// Reports a rejected duplicate. Precedence is not checked, because the startup claim can
+    /// reject a process that would win.
+    fn on_duplicate_name(&mut self, duplicate: Identity) {
+        let local = self.foca.identity();
+        if duplicate.key() == local.key() && duplicate.address() != local.address() {
+            self.effects.push(SwimEffect::DuplicateName(duplicate));
         }
     }
 
-    /// Falls silent if `holder` has the better right to this node's name, and tells it so with its last words: nobody
-    /// else may ever hear this node, and the operator over there should know of it too.
-    pub(super) fn defer_to(&mut self, holder: &Identity, down: bool) {
-        let own = self.foca.identity();
-        if self.silent || holder.key() != own.key() || holder.same_process(own) || !holder.beats(own) {
+    /// Stops the driver if `owner` has precedence for this node's name. Notifies the owner
+    /// directly, because no other member may have seen the conflict.
+    pub(super) fn yield_name_to(&mut self, owner: &Identity, down: bool) {
+        let local = self.foca.identity();
+        if self.stopped || owner.key() != local.key() || owner.same_process(local) || !owner.supersedes(local) {
             return;
         }
-        if !down && holder.address() != own.address() {
-            match message::word(&Word::Rival(own.clone())) {
+        if !down && owner.address() != local.address() {
+            match message::encode_control(&ControlMessage::DuplicateName(local.clone())) {
                 Ok(payload) => {
-                    let said = Effect::Send { to: holder.address(), payload };
-                    self.effects.extend(std::iter::repeat_n(said, LAST_WORDS));
+                    let notice = SwimEffect::Send { to: owner.address(), payload };
+                    self.effects.extend(std::iter::repeat_n(notice, DUPLICATE_NOTICE_COPIES));
                 }
-                Err(error) => tracing::error!(%error, "a gossip word does not encode"),
+                Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
             }
         }
-        self.fall_silent(Outranked { holder: Some(holder.clone()), down });
+        self.stop_on_conflict(NameConflict { owner: Some(owner.clone()), down });
     }
 
-    fn fall_silent(&mut self, why: Outranked) {
-        if !self.silent {
-            self.silent = true;
-            self.effects.push(Effect::Outranked(why));
+    fn stop_on_conflict(&mut self, conflict: NameConflict) {
+        if !self.stopped {
+            self.stopped = true;
+            self.effects.push(SwimEffect::NameConflict(conflict));
         }
     }
 
-    /// Who was thought dead was cut off, or stood still: what it found out about others' deaths meanwhile is worth
-    /// nothing, and nobody else should hear it.
-    fn forget_accusations(&mut self) {
-        self.outbox.news.forget_accusations();
-        self.hearsay.clear();
-        let down = self.foca.iter_membership_state().filter(|member| !present(member.state()));
-        self.unshared.extend(down.map(|member| member.id().key()));
+    /// Stops gossiping failures after a rejoin. This node was isolated or paused, so its reports
+    /// are unreliable.
+    fn discard_failure_reports(&mut self) {
+        self.outbox.broadcasts.remove_failure_reports();
+        self.down_reports.clear();
+        let down = self.foca.iter_membership_state().filter(|member| !is_active(member.state()));
+        self.locally_down.extend(down.map(|member| member.id().key()));
     }
 
-    /// The cluster thought this node dead and it came back under the next generation.
-    pub(super) fn rejoined(&mut self) {
+    /// Handles rejoining with the next generation after being declared down.
+    pub(super) fn on_rejoin(&mut self) {
         self.announcer.schedule_seeds(self.now);
-        self.outbox.own_swim = 0;
+        self.outbox.swim_incarnation = 0;
         self.outbox.members_changed = true;
-        self.forget_accusations();
+        self.discard_failure_reports();
         self.restart_checks();
-        self.exchange_soon();
-        // foca counts itself connected again only when it is told something.
-        let outcome = self.foca.apply_many(std::iter::empty(), false, &mut self.outbox);
-        Self::note("rejoin", outcome);
+        self.expedite_push_pull();
+        // foca updates its connection state only when it applies updates.
+        let result = self.foca.apply_many(std::iter::empty(), false, &mut self.outbox);
+        Self::log_foca_error("rejoin", result);
         self.rejoins.push_back(self.now);
-        while self.rejoins.front().is_some_and(|at| self.now.saturating_sub(*at) > CLASH_WINDOW) {
+        while self.rejoins.front().is_some_and(|at| self.now.saturating_sub(*at) > REJOIN_WINDOW) {
             self.rejoins.pop_front();
         }
-        if self.rejoins.len() >= CLASH_REJOINS {
-            self.fall_silent(Outranked { holder: None, down: false });
+        if self.rejoins.len() >= MAX_REJOINS {
+            self.stop_on_conflict(NameConflict { owner: None, down: false });
         }
     }
 }

@@ -1,9 +1,7 @@
-//! One secret of a cluster, and the keys derived from it.
+//! The shared cluster secret and key derivation.
 //!
-//! Every node of a cluster holds the same 32 random bytes, or a few such secrets while one takes over from another:
-//! see [`crate::security::KeyRing`]. Gossip sealing, certificates and the names in them each use a key derived under their own
-//! label, so that none of them says anything about another. Pure. Never prints the secret; its memory is wiped when
-//! the last copy is dropped.
+//! Gossip encryption, certificates and hashed node names each use an independent key derived with
+//! HKDF. The secret is never printed and is zeroized when the last clone is dropped.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +15,7 @@ use serde::Serialize;
 use sha2::Sha256;
 use thiserror::Error;
 
-/// Names a key in tables, logs and certificates: the first bytes of a hash of it, which tell nothing about it.
+/// Public key ID for tables, logs and certificates. A truncated hash that does not reveal the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyId(u32);
 
@@ -27,7 +25,7 @@ impl fmt::Display for KeyId {
     }
 }
 
-/// The text is no key id.
+/// Failure to parse a [`KeyId`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("a key id is 8 hex digits; `starling keys list` shows them")]
 pub struct KeyIdError;
@@ -36,8 +34,8 @@ impl FromStr for KeyId {
     type Err = KeyIdError;
 
     fn from_str(text: &str) -> Result<Self, KeyIdError> {
-        let plain = text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = plain.then(|| u32::from_str_radix(text, 16).ok()).flatten();
+        let is_valid = text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let number = is_valid.then(|| u32::from_str_radix(text, 16).ok()).flatten();
         number.map(Self).ok_or(KeyIdError)
     }
 }
@@ -50,7 +48,7 @@ struct Secret([u8; 32]);
 
 impl Drop for Secret {
     fn drop(&mut self) {
-        wipe(&mut self.0);
+        zeroize(&mut self.0);
     }
 }
 
@@ -61,19 +59,19 @@ impl fmt::Debug for ClusterKey {
 }
 
 impl ClusterKey {
-    /// A new key from the operating system's randomness.
+    /// Generates a random key.
     #[must_use]
     pub fn generate() -> Self {
         Self::from_bytes(rand::random())
     }
 
-    /// A key from bytes that the caller got elsewhere.
+    /// Wraps existing key material.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(Arc::new(Secret(bytes)))
     }
 
-    /// Its public name.
+    /// Returns the public ID.
     #[must_use]
     pub fn id(&self) -> KeyId {
         let derived = self.derive("key-id");
@@ -89,7 +87,7 @@ impl ClusterKey {
         derived
     }
 
-    /// Appends the secret as 64 hex digits. Whoever calls it wipes the text.
+    /// Appends the secret as 64 hex digits. The caller must zeroize `text`.
     pub(super) fn write_hex(&self, text: &mut String) {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         for byte in &self.0.0 {
@@ -111,12 +109,12 @@ impl ClusterKey {
     }
 }
 
-/// Text with secrets in it, wiped when it is dropped.
+/// A string that is zeroized on drop.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SecretText(pub(super) String);
 
 impl SecretText {
-    /// The text. A copy of it is not wiped.
+    /// Copies of the returned text are not zeroized.
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
@@ -125,12 +123,12 @@ impl SecretText {
 impl Drop for SecretText {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.0).into_bytes();
-        wipe(&mut bytes);
+        zeroize(&mut bytes);
     }
 }
 
-/// Overwrites secret bytes in a way that the compiler keeps.
-pub(crate) fn wipe(bytes: &mut [u8]) {
+/// Zeroes `bytes`, preventing the compiler from eliding the writes.
+pub(crate) fn zeroize(bytes: &mut [u8]) {
     for byte in bytes.iter_mut() {
         *std::hint::black_box(byte) = 0;
     }
@@ -142,14 +140,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_give_unrelated_keys() {
+    fn labels_derive_distinct_keys() {
         let key = ClusterKey::from_bytes([7; 32]);
         assert_ne!(key.derive("gossip"), key.derive("link"));
         assert_eq!(key.derive("gossip"), ClusterKey::from_bytes([7; 32]).derive("gossip"));
     }
 
     #[test]
-    fn a_key_shows_its_id_and_nothing_else() {
+    fn debug_shows_only_key_id() {
         let key = ClusterKey::from_bytes([0xab; 32]);
         assert_eq!(format!("{key:?}"), format!("ClusterKey({})", key.id()));
         assert!(!format!("{key:?}").contains("abab"));
@@ -160,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn hex_reads_back_and_anything_else_is_no_key() {
+    fn hex_round_trips_and_rejects_invalid_input() {
         let mut text = String::new();
         ClusterKey::from_bytes([0x5f; 32]).write_hex(&mut text);
         assert_eq!(text, "5f".repeat(32));

@@ -1,9 +1,7 @@
-//! The keys that a node accepts now, one of them for what it sends; and the rules of a change.
+//! The key ring: all keys that a node accepts, with one primary key for outgoing traffic.
 //!
-//! A ring is a value: each change makes a new one with a higher version, and of two rings the same one outranks the
-//! other wherever they meet. Pure. Bounds: [`KEYS_MAX`] keys.
-//!
-//! As text, in a file or inside TLS, it is one of
+//! Rings are immutable and totally ordered. Each change returns a ring with a higher version. Files
+//! and key exchanges use one of two text formats:
 //!
 //! ```text
 //! starling cluster key v1             starling cluster key ring v1
@@ -20,49 +18,49 @@ use thiserror::Error;
 
 use crate::security::ClusterKey;
 use crate::security::KeyId;
-use crate::security::SealKey;
+use crate::security::GossipKey;
 use super::cluster_key::SecretText;
 
-/// Keys in one ring. A roll needs two.
-pub const KEYS_MAX: usize = 8;
+/// Maximum number of keys in a ring. A rotation needs two.
+pub const MAX_KEYS: usize = 8;
 
 /// First line of a file with one key.
 const HEADER_KEY: &str = "starling cluster key v1";
 /// First line of a file with a ring.
 const HEADER_RING: &str = "starling cluster key ring v1";
 
-/// Why a ring cannot change so.
+/// An invalid key ring update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum RingError {
-    /// It is in it.
-    #[error("key {0} is in the ring already")]
-    Known(KeyId),
-    /// It is not in it.
-    #[error("key {0} is not in the ring; `starling keys list` shows what is")]
+pub enum KeyRingError {
+    /// The key is already in the ring.
+    #[error("key {0} is already in the ring")]
+    Duplicate(KeyId),
+    /// The key is not in the ring.
+    #[error("key {0} is not in the ring; check `starling keys list`")]
     Unknown(KeyId),
-    /// What is sent is sealed with it.
-    #[error("key {0} is the one in use; `starling keys use` another one first")]
-    Primary(KeyId),
-    /// Nothing would change.
-    #[error("key {0} is in use already")]
-    InUse(KeyId),
-    /// Too many.
-    #[error("a ring holds at most {KEYS_MAX} keys; remove one first")]
+    /// The primary key cannot be removed.
+    #[error("key {0} is the one in use; promote another key with `starling keys use` first")]
+    CannotRemovePrimary(KeyId),
+    /// The key to promote is already the primary.
+    #[error("key {0} is already the primary")]
+    AlreadyPrimary(KeyId),
+    /// The ring already has [`MAX_KEYS`] keys.
+    #[error("a ring holds at most {MAX_KEYS} keys; remove one first")]
     Full,
 }
 
-/// The text is no key and no ring.
+/// The text is neither a valid key nor a valid ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("not a cluster key: expected the line \"starling cluster key v1\" and then 64 hex digits, or a key ring")]
-pub struct NotARing;
+pub struct ParseKeyRingError;
 
-/// The keys of one node. Cheap to clone.
+/// A versioned, non-empty set of cluster keys. Cheap to clone.
 #[derive(Clone)]
 pub struct KeyRing {
     version: u64,
-    /// The primary first, the others in the order in which they came.
+    /// Primary first.
     keys: Vec<ClusterKey>,
-    /// Where it is kept.
+    /// File to which updates are persisted.
     pub(super) file: Option<Arc<Path>>,
 }
 
@@ -99,16 +97,16 @@ impl From<&KeyRing> for KeyRing {
 }
 
 impl KeyRing {
-    /// Rises with each change. 0: one key that was never rolled.
+    /// Returns the version, which starts at 0 and is incremented on every change.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The key that seals and signs.
+    /// Returns the key used to encrypt and sign.
     #[must_use]
     pub fn primary(&self) -> &ClusterKey {
-        // A ring is never empty: it is made of one key, read with one, and the primary is never removed.
+        // Every constructor adds a primary key, and the primary cannot be removed.
         &self.keys[0]
     }
 
@@ -118,91 +116,90 @@ impl KeyRing {
         &self.keys
     }
 
-    /// Their names, the primary first.
+    /// Returns the key IDs, primary first.
     #[must_use]
     pub fn ids(&self) -> Vec<KeyId> {
         self.keys.iter().map(ClusterKey::id).collect()
     }
 
-    /// Whether it accepts this key.
+    /// Returns whether the ring accepts this key.
     #[must_use]
-    pub fn holds(&self, id: KeyId) -> bool {
+    pub fn contains(&self, id: KeyId) -> bool {
         self.keys.iter().any(|key| key.id() == id)
     }
 
-    /// Whether this ring replaces `other` wherever they meet: the higher version does. Of two changes made at the same
-    /// time the ids decide, everywhere alike.
+    /// Returns whether this ring should replace `other`. The higher version wins; key IDs break
+    /// ties between concurrent updates deterministically.
     #[must_use]
-    pub fn outranks(&self, other: &Self) -> bool {
+    pub fn supersedes(&self, other: &Self) -> bool {
         (self.version, self.ids()) > (other.version, other.ids())
     }
 
-    /// With one more key, which is accepted and does not seal yet.
-    pub fn add(&self, key: ClusterKey) -> Result<Self, RingError> {
-        if self.holds(key.id()) {
-            return Err(RingError::Known(key.id()));
+    /// Returns a ring with `key` added as a secondary key.
+    pub fn add(&self, key: ClusterKey) -> Result<Self, KeyRingError> {
+        if self.contains(key.id()) {
+            return Err(KeyRingError::Duplicate(key.id()));
         }
-        if self.keys.len() >= KEYS_MAX {
-            return Err(RingError::Full);
+        if self.keys.len() >= MAX_KEYS {
+            return Err(KeyRingError::Full);
         }
-        let mut next = self.next();
+        let mut next = self.next_version();
         next.keys.push(key);
         Ok(next)
     }
 
-    /// With another primary.
-    pub fn promote(&self, id: KeyId) -> Result<Self, RingError> {
-        let at = self.keys.iter().position(|key| key.id() == id).ok_or(RingError::Unknown(id))?;
-        if at == 0 {
-            return Err(RingError::InUse(id));
+    /// Returns a ring with `id` as the primary key.
+    pub fn promote(&self, id: KeyId) -> Result<Self, KeyRingError> {
+        let index = self.keys.iter().position(|key| key.id() == id).ok_or(KeyRingError::Unknown(id))?;
+        if index == 0 {
+            return Err(KeyRingError::AlreadyPrimary(id));
         }
-        let mut next = self.next();
-        let key = next.keys.remove(at);
+        let mut next = self.next_version();
+        let key = next.keys.remove(index);
         next.keys.insert(0, key);
         Ok(next)
     }
 
-    /// Without a key.
-    pub fn remove(&self, id: KeyId) -> Result<Self, RingError> {
-        let at = self.keys.iter().position(|key| key.id() == id).ok_or(RingError::Unknown(id))?;
-        if at == 0 {
-            return Err(RingError::Primary(id));
+    /// Returns a ring without the secondary key `id`.
+    pub fn remove(&self, id: KeyId) -> Result<Self, KeyRingError> {
+        let index = self.keys.iter().position(|key| key.id() == id).ok_or(KeyRingError::Unknown(id))?;
+        if index == 0 {
+            return Err(KeyRingError::CannotRemovePrimary(id));
         }
-        let mut next = self.next();
-        next.keys.remove(at);
+        let mut next = self.next_version();
+        next.keys.remove(index);
         Ok(next)
     }
 
-    /// The same ring, kept in this file from now on.
-    pub(super) fn kept_in(self, file: Option<Arc<Path>>) -> Self {
+    pub(super) fn with_file(self, file: Option<Arc<Path>>) -> Self {
         Self { file, ..self }
     }
 
-    fn next(&self) -> Self {
+    fn next_version(&self) -> Self {
         Self { version: self.version.saturating_add(1), ..self.clone() }
     }
 
-    /// Reads the text of a key file; the text is wiped.
-    pub fn from_text(text: String) -> Result<Self, NotARing> {
+    /// Parses the contents of a key file and zeroizes `text`.
+    pub fn from_text(text: String) -> Result<Self, ParseKeyRingError> {
         Self::parse(SecretText(text).as_str())
     }
 
-    /// The text that a key file would hold, secrets included. Whoever asks for it sends it inside TLS alone, and wipes
-    /// what it can.
+    /// Serializes the ring, including its secrets. The caller must send the text only over TLS and
+    /// should zeroize it afterward.
     #[must_use]
     pub fn to_text(&self) -> String {
-        self.text().as_str().to_owned()
+        self.to_secret_text().as_str().to_owned()
     }
 
-    /// What gossip seals and opens with, the primary first.
+    /// Derives the gossip keys, primary first.
     #[must_use]
-    pub fn seal_keys(&self) -> Vec<SealKey> {
-        self.keys.iter().map(|key| SealKey::new(key.derive("gossip"))).collect()
+    pub fn gossip_keys(&self) -> Vec<GossipKey> {
+        self.keys.iter().map(|key| GossipKey::new(key.derive("gossip"))).collect()
     }
 
-    /// The ring as text, secrets included: for its file and for members, inside TLS.
-    pub(crate) fn text(&self) -> SecretText {
-        // Room for all of it at once: text that grows leaves copies of itself behind.
+    /// Serializes the ring, including its secrets.
+    pub(crate) fn to_secret_text(&self) -> SecretText {
+        // Preallocate, because reallocation would leave copies of the secrets in freed memory.
         let mut text = String::with_capacity(64 + self.keys.len() * 80);
         if self.version == 0 && self.keys.len() == 1 {
             text.push_str(HEADER_KEY);
@@ -210,11 +207,11 @@ impl KeyRing {
         } else {
             text.push_str(&format!("{HEADER_RING}\nversion {}\n", self.version));
         }
-        for (at, key) in self.keys.iter().enumerate() {
+        for (index, key) in self.keys.iter().enumerate() {
             let single = self.version == 0 && self.keys.len() == 1;
             text.push_str(if single {
                 ""
-            } else if at == 0 {
+            } else if index == 0 {
                 "primary "
             } else {
                 "key "
@@ -225,15 +222,15 @@ impl KeyRing {
         SecretText(text)
     }
 
-    /// Reads what [`Self::text`] wrote.
-    pub(crate) fn parse(text: &str) -> Result<Self, NotARing> {
+    /// Parses the output of [`Self::to_secret_text`].
+    pub(crate) fn parse(text: &str) -> Result<Self, ParseKeyRingError> {
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let ring = match lines.next() {
             Some(HEADER_KEY) => lines.next().and_then(ClusterKey::from_hex).map(Self::from),
             Some(HEADER_RING) => Self::parse_ring(&mut lines),
             _ => None,
         };
-        if lines.next().is_some() { Err(NotARing) } else { ring.ok_or(NotARing) }
+        if lines.next().is_some() { Err(ParseKeyRingError) } else { ring.ok_or(ParseKeyRingError) }
     }
 
     fn parse_ring<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Self> {
@@ -242,7 +239,7 @@ impl KeyRing {
         let mut ring = Self { version, keys: vec![primary], file: None };
         for line in lines {
             let key = ClusterKey::from_hex(line.strip_prefix("key ")?)?;
-            if ring.holds(key.id()) || ring.keys.len() >= KEYS_MAX {
+            if ring.contains(key.id()) || ring.keys.len() >= MAX_KEYS {
                 return None;
             }
             ring.keys.push(key);
@@ -262,57 +259,57 @@ mod tests {
     }
 
     #[test]
-    fn a_roll_adds_promotes_and_removes() {
+    fn rotation_adds_promotes_and_removes() {
         let (old, new) = (key(1), key(2));
         let ring = KeyRing::from(&old);
         assert_eq!((ring.version(), ring.ids()), (0, vec![old.id()]));
-        assert_eq!(ring.promote(new.id()).unwrap_err(), RingError::Unknown(new.id()));
-        assert_eq!(ring.promote(old.id()).unwrap_err(), RingError::InUse(old.id()));
-        assert_eq!(ring.remove(old.id()).unwrap_err(), RingError::Primary(old.id()));
+        assert_eq!(ring.promote(new.id()).unwrap_err(), KeyRingError::Unknown(new.id()));
+        assert_eq!(ring.promote(old.id()).unwrap_err(), KeyRingError::AlreadyPrimary(old.id()));
+        assert_eq!(ring.remove(old.id()).unwrap_err(), KeyRingError::CannotRemovePrimary(old.id()));
         let added = ring.add(new.clone()).unwrap();
         assert_eq!((added.version(), added.ids()), (1, vec![old.id(), new.id()]));
-        assert_eq!(added.add(new.clone()).unwrap_err(), RingError::Known(new.id()));
-        assert!(added.holds(old.id()) && added.outranks(&ring) && !ring.outranks(&added));
-        let used = added.promote(new.id()).unwrap();
-        assert_eq!(used.ids(), [new.id(), old.id()]);
-        assert_eq!(used.primary().id(), new.id());
-        let removed = used.remove(old.id()).unwrap();
+        assert_eq!(added.add(new.clone()).unwrap_err(), KeyRingError::Duplicate(new.id()));
+        assert!(added.contains(old.id()) && added.supersedes(&ring) && !ring.supersedes(&added));
+        let promoted = added.promote(new.id()).unwrap();
+        assert_eq!(promoted.ids(), [new.id(), old.id()]);
+        assert_eq!(promoted.primary().id(), new.id());
+        let removed = promoted.remove(old.id()).unwrap();
         assert_eq!((removed.version(), removed.ids()), (3, vec![new.id()]));
-        assert!(!removed.holds(old.id()));
-        assert_eq!(format!("{used}"), format!("v2 {}* {}", new.id(), old.id()));
+        assert!(!removed.contains(old.id()));
+        assert_eq!(format!("{promoted}"), format!("v2 {}* {}", new.id(), old.id()));
     }
 
     #[test]
-    fn a_ring_has_a_last_place() {
-        let full = (1..KEYS_MAX).fold(KeyRing::from(key(0)), |ring, n| ring.add(key(n as u8)).unwrap());
-        assert_eq!(full.add(key(200)).unwrap_err(), RingError::Full);
-        assert_eq!(KeyRing::parse(full.text().as_str()).unwrap().ids(), full.ids());
+    fn full_ring_rejects_new_key() {
+        let full = (1..MAX_KEYS).fold(KeyRing::from(key(0)), |ring, n| ring.add(key(n as u8)).unwrap());
+        assert_eq!(full.add(key(200)).unwrap_err(), KeyRingError::Full);
+        assert_eq!(KeyRing::parse(full.to_secret_text().as_str()).unwrap().ids(), full.ids());
     }
 
     #[test]
-    fn of_two_changes_at_the_same_time_one_wins_everywhere() {
+    fn concurrent_updates_are_totally_ordered() {
         let ring = KeyRing::from(key(1));
         let (a, b) = (ring.add(key(2)).unwrap(), ring.add(key(3)).unwrap());
-        assert_ne!(a.outranks(&b), b.outranks(&a));
-        assert!(!a.outranks(&a.clone()));
+        assert_ne!(a.supersedes(&b), b.supersedes(&a));
+        assert!(!a.supersedes(&a.clone()));
     }
 
     #[test]
-    fn text_reads_back_and_a_single_key_keeps_the_old_form() {
+    fn text_round_trips_in_both_formats() {
         let single = KeyRing::from(key(0xab));
-        assert_eq!(single.text().as_str(), format!("{HEADER_KEY}\n{}\n", "ab".repeat(32)));
+        assert_eq!(single.to_secret_text().as_str(), format!("{HEADER_KEY}\n{}\n", "ab".repeat(32)));
         let ring = single.add(key(2)).unwrap().promote(key(2).id()).unwrap();
-        assert!(ring.text().as_str().starts_with("starling cluster key ring v1\nversion 2\nprimary 0202"));
-        let back = KeyRing::parse(ring.text().as_str()).unwrap();
-        assert_eq!((back.version(), back.ids()), (ring.version(), ring.ids()));
+        assert!(ring.to_secret_text().as_str().starts_with("starling cluster key ring v1\nversion 2\nprimary 0202"));
+        let parsed = KeyRing::parse(ring.to_secret_text().as_str()).unwrap();
+        assert_eq!((parsed.version(), parsed.ids()), (ring.version(), ring.ids()));
         assert!(!format!("{ring:?}").contains("abab") && !format!("{ring:?}").contains("0202"));
-        // A ring that came back to one key stays a ring: its version must not be lost.
+        // A rotated ring with one key keeps the ring format to preserve its version.
         let one = ring.remove(key(0xab).id()).unwrap();
-        assert_eq!(KeyRing::parse(one.text().as_str()).unwrap().version(), 3);
+        assert_eq!(KeyRing::parse(one.to_secret_text().as_str()).unwrap().version(), 3);
     }
 
     #[test]
-    fn anything_else_is_no_ring() {
+    fn malformed_text_is_rejected() {
         let (a, b) = ("ab".repeat(32), "cd".repeat(32));
         for bad in [
             String::new(),
@@ -329,20 +326,20 @@ mod tests {
             format!("{HEADER_RING}\nversion 1\nprimary {a}\nprimary {b}"),
             format!("{HEADER_RING}\nversion 1\nprimary {a}\nkey {b}\nmore"),
         ] {
-            assert_eq!(KeyRing::parse(&bad).unwrap_err(), NotARing, "{bad}");
+            assert_eq!(KeyRing::parse(&bad).unwrap_err(), ParseKeyRingError, "{bad}");
         }
     }
 
     proptest! {
         #[test]
-        fn no_text_is_a_panic(text in "(starling cluster key( ring)? v1\n)?(version [0-9]{0,30}\n)?((primary |key )?[0-9a-f]{0,70}\n){0,12}") {
+        fn parse_never_panics(text in "(starling cluster key( ring)? v1\n)?(version [0-9]{0,30}\n)?((primary |key )?[0-9a-f]{0,70}\n){0,12}") {
             if let Ok(ring) = KeyRing::parse(&text) {
-                prop_assert!(ring.keys().len() <= KEYS_MAX);
+                prop_assert!(ring.keys().len() <= MAX_KEYS);
             }
         }
 
         #[test]
-        fn every_reachable_ring_has_one_primary_and_reads_back(steps in proptest::collection::vec((0..3u8, 0..12u8), 0..40)) {
+        fn any_update_sequence_preserves_invariants(steps in proptest::collection::vec((0..3u8, 0..12u8), 0..40)) {
             let mut ring = KeyRing::from(key(0));
             for (step, n) in steps {
                 let next = match step {
@@ -351,7 +348,7 @@ mod tests {
                     _ => ring.remove(key(n).id()),
                 };
                 if let Ok(next) = next {
-                    prop_assert!(next.outranks(&ring) && !ring.outranks(&next));
+                    prop_assert!(next.supersedes(&ring) && !ring.supersedes(&next));
                     ring = next;
                 }
                 let mut ids = ring.ids();
@@ -359,7 +356,7 @@ mod tests {
                 ids.sort_unstable();
                 ids.dedup();
                 prop_assert_eq!(ids.len(), ring.keys().len());
-                prop_assert_eq!(KeyRing::parse(ring.text().as_str()).unwrap().ids(), ring.ids());
+                prop_assert_eq!(KeyRing::parse(ring.to_secret_text().as_str()).unwrap().ids(), ring.ids());
             }
         }
     }

@@ -1,7 +1,7 @@
-//! A TCP connection that is read in large portions, for the TLS on top of it.
+//! Read buffering for the TCP stream under TLS.
 //!
-//! The TLS library asks for 4 KiB at a time; without this each of them would be a call into the kernel. Writes pass
-//! through. Bounds: one read buffer of [`PORTION`] for each connection, of which only what arrives becomes resident.
+//! rustls reads 4 KiB at a time, which would otherwise cost one system call per read. Buffer pages
+//! become resident only when used. Writes are unbuffered.
 
 use std::io;
 use std::io::IoSlice;
@@ -15,41 +15,40 @@ use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 use tokio::net::TcpStream;
 
-/// Bytes taken from the kernel at one time.
-const PORTION: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// A TCP connection with a read buffer.
 #[derive(Debug)]
-pub struct Socket {
+pub struct BufferedSocket {
     stream: TcpStream,
     buffer: Box<[u8]>,
-    /// Where what is not handed on yet begins and ends.
-    from: usize,
-    to: usize,
+    /// `buffer[start..end]` is the unread data.
+    start: usize,
+    end: usize,
 }
 
-impl Socket {
+impl BufferedSocket {
     pub(super) fn new(stream: TcpStream) -> Self {
-        Self { stream, buffer: vec![0; PORTION].into_boxed_slice(), from: 0, to: 0 }
+        Self { stream, buffer: vec![0; READ_BUFFER_BYTES].into_boxed_slice(), start: 0, end: 0 }
     }
 }
 
-impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+impl AsyncRead for BufferedSocket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.from == this.to {
-            let mut portion = ReadBuf::new(&mut this.buffer);
-            ready!(Pin::new(&mut this.stream).poll_read(cx, &mut portion))?;
-            (this.from, this.to) = (0, portion.filled().len());
+        if this.start == this.end {
+            let mut read_buf = ReadBuf::new(&mut this.buffer);
+            ready!(Pin::new(&mut this.stream).poll_read(cx, &mut read_buf))?;
+            (this.start, this.end) = (0, read_buf.filled().len());
         }
-        let taken = (this.to - this.from).min(into.remaining());
-        into.put_slice(&this.buffer[this.from..this.from + taken]);
-        this.from += taken;
+        let len = (this.end - this.start).min(out.remaining());
+        out.put_slice(&this.buffer[this.start..this.start + len]);
+        this.start += len;
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for BufferedSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -65,9 +64,9 @@ impl AsyncWrite for Socket {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {

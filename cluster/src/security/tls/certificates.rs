@@ -1,12 +1,9 @@
-//! Certificates of one process: an authority for each key of the ring, and a leaf under each.
+//! Derives a certificate authority (CA) from each cluster key and issues leaf certificates.
 //!
-//! The authority's Ed25519 key is derived from the cluster key, so every process makes its own leaves at start and
-//! after each change of the ring; nothing is distributed or renewed. Leaves live in memory and die with their
-//! process, and validity is so wide that no clock matters.
-//!
-//! A certificate holds no name that says anything to a stranger: the authority is called after the key's public id,
-//! and a leaf carries the name of the key, the name of any node, and its node's name hashed under the key.
-//! Called by [`crate::security::tls`]. Never: writes a certificate anywhere.
+//! The CA's Ed25519 key is derived deterministically, so each process issues its own in-memory
+//! certificates and nothing is distributed or renewed. The validity period is wide enough to make
+//! clock skew irrelevant. Certificates identify the key by its public ID and the node by a keyed
+//! hash.
 
 use hkdf::Hkdf;
 use rcgen::BasicConstraints;
@@ -33,44 +30,43 @@ use crate::security::ClusterKey;
 use crate::security::KeyId;
 use crate::security::TlsError;
 
-/// The name that every leaf has. Whoever dials it takes any node.
+/// Subject alternative name (SAN) in every leaf, used by clients that accept any node.
 pub(super) const ANY_NODE: &str = "node.starling";
 
-/// A name for `node` inside this process: what a dialer asks for. It never leaves the process.
+/// Returns the server name passed to rustls for `node`. Never sent on the wire.
 pub(super) fn local_name(node: &NodeId) -> String {
     let digest = Sha256::digest(node.as_str().as_bytes());
     format!("{}.{ANY_NODE}", hex(&digest[..16]))
 }
 
-/// Hashes names under one key: only its holders can tell whose certificate they see.
+/// Keyed hash that hides node names from parties without the cluster key.
 #[derive(Clone)]
-pub(super) struct NodeNames([u8; 32]);
+pub(super) struct NodeNameHasher([u8; 32]);
 
-impl NodeNames {
-    /// The name in a certificate for what [`local_name`] gives.
-    pub(super) fn hidden(&self, local_name: &str) -> String {
-        let mut hidden = [0; 16];
-        let filled = Hkdf::<Sha256>::new(None, &self.0).expand(local_name.as_bytes(), &mut hidden);
-        debug_assert!(filled.is_ok(), "16 bytes are within what HKDF-SHA256 yields");
-        format!("{}.{ANY_NODE}", hex(&hidden))
+impl NodeNameHasher {
+    /// Maps a [`local_name`] to the SAN used in certificates.
+    pub(super) fn hash(&self, local_name: &str) -> String {
+        let mut hash = [0; 16];
+        let result = Hkdf::<Sha256>::new(None, &self.0).expand(local_name.as_bytes(), &mut hash);
+        debug_assert!(result.is_ok(), "16 bytes are within what HKDF-SHA256 yields");
+        format!("{}.{ANY_NODE}", hex(&hash))
     }
 }
 
-/// What is derived from one cluster key.
-pub(super) struct Authority {
+pub(super) struct CertificateAuthority {
     pub(super) id: KeyId,
-    /// Its certificate alone.
+    /// Contains only this CA's certificate.
     pub(super) roots: RootCertStore,
-    /// What the other side of a handshake is told that this side accepts.
+    /// Advertised as an accepted CA during the handshake.
     pub(super) subject: DistinguishedName,
-    /// In every leaf under it.
+    /// SAN that identifies the cluster key in every issued leaf.
     pub(super) key_name: ServerName<'static>,
-    pub(super) names: NodeNames,
+    pub(super) name_hasher: NodeNameHasher,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
-    pub(super) fn of(key: &ClusterKey) -> Result<Self, TlsError> {
+impl CertificateAuthority {
+    pub(super) fn from_key(key: &ClusterKey) -> Result<Self, TlsError> {
         let id = key.id();
         let mut authority = CertificateParams::new(Vec::<String>::new()).map_err(TlsError::setup)?;
         authority.distinguished_name.push(DnType::CommonName, format!("starling {id}"));
@@ -81,21 +77,21 @@ impl Authority {
         let certificate = authority.self_signed(&authority_key).map_err(TlsError::setup)?;
         let mut roots = RootCertStore::empty();
         roots.add(certificate.der().clone()).map_err(TlsError::setup)?;
-        let subject = roots.subjects().pop().ok_or_else(|| TlsError::setup("the authority has no name"))?;
+        let subject = roots.subjects().pop().ok_or_else(|| TlsError::setup("CA certificate has no subject"))?;
         Ok(Self {
             id,
             roots,
             subject,
             key_name: ServerName::try_from(format!("{id}.key.starling")).map_err(TlsError::setup)?,
-            names: NodeNames(key.derive("tls-node-names")),
+            name_hasher: NodeNameHasher(key.derive("tls-node-names")),
             issuer: Issuer::new(authority, authority_key),
         })
     }
 
-    /// A new certificate and key for this process.
-    pub(super) fn leaf(&self, node: &NodeId, provider: &CryptoProvider) -> Result<CertifiedKey, TlsError> {
+    /// Generates a key pair and a certificate for `node`.
+    pub(super) fn issue_leaf(&self, node: &NodeId, provider: &CryptoProvider) -> Result<CertifiedKey, TlsError> {
         let names =
-            vec![ANY_NODE.to_owned(), self.names.hidden(&local_name(node)), self.key_name.to_str().into_owned()];
+            vec![ANY_NODE.to_owned(), self.name_hasher.hash(&local_name(node)), self.key_name.to_str().into_owned()];
         let mut leaf = CertificateParams::new(names).map_err(TlsError::setup)?;
         leaf.distinguished_name.push(DnType::CommonName, "starling node");
         leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -124,17 +120,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_names_no_node_that_a_stranger_could_read_or_guess() {
+    fn certificate_does_not_leak_node_name() {
         let (key, other) = (ClusterKey::from_bytes([1; 32]), ClusterKey::from_bytes([2; 32]));
         let provider = rustls::crypto::aws_lc_rs::default_provider();
         let node = NodeId::new("worker-with-a-name").unwrap();
-        let leaf = Authority::of(&key).unwrap().leaf(&node, &provider).unwrap();
+        let leaf = CertificateAuthority::from_key(&key).unwrap().issue_leaf(&node, &provider).unwrap();
         let bytes = leaf.cert[0].as_ref();
-        let within = |what: &[u8]| bytes.windows(what.len()).any(|window| window == what);
-        assert!(within(b"starling node") && within(ANY_NODE.as_bytes()));
-        assert!(!within(b"worker"));
-        assert!(!within(local_name(&node).split('.').next().unwrap().as_bytes()), "a hash that anybody can make");
-        let names = |key: &ClusterKey| Authority::of(key).unwrap().names.hidden(&local_name(&node));
-        assert!(within(names(&key).as_bytes()) && names(&key) != names(&other));
+        let contains = |needle: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
+        assert!(contains(b"starling node") && contains(ANY_NODE.as_bytes()));
+        assert!(!contains(b"worker"));
+        assert!(!contains(local_name(&node).split('.').next().unwrap().as_bytes()), "unkeyed name hash leaked");
+        let hashed_name = |key: &ClusterKey| CertificateAuthority::from_key(key).unwrap().name_hasher.hash(&local_name(&node));
+        assert!(contains(hashed_name(&key).as_bytes()) && hashed_name(&key) != hashed_name(&other));
     }
 }

@@ -1,21 +1,16 @@
-//! TLS 1.3 between the processes of a cluster: mutual, against authorities that only the holders of its keys have.
+//! Mutual TLS 1.3 between cluster nodes, with one certificate authority (CA) per cluster key.
 //!
-//! Each key of the ring has an authority, see [`super::tls::certificates`]; both sides prove that they hold a key that the
-//! other accepts. Any holder of a key could make a certificate for any node: names keep nodes from mistaking one
-//! another, keys keep strangers out. A dialer that knows whom it dials asks for that node, and an acceptor checks the
-//! name claimed in a hello with [`Tls::is_node`]. Nothing that is sent in the clear holds a name.
+//! Any process with a key can issue a certificate for any node, so keys are the security boundary
+//! and node names only prevent misdirected connections. Clients verify the expected name during the
+//! handshake; servers check the name in the hello with [`ClusterTls::is_node`]. Node names are
+//! never sent in plaintext.
 //!
-//! A second connection between two processes resumes the session of the first (TLS 1.3 tickets, with a fresh key
-//! exchange): it costs no signatures, and proves that both are the processes that proved their names before, whose
-//! certificates it keeps. A dialler keeps tickets under the name that it dialled. An acceptor's tickets are numbers of
-//! sessions in its own memory. So tickets die with the process on either side, and with each change of the ring: no
-//! session under a removed key is resumed.
+//! Reconnects use session resumption with a fresh key exchange, which skips the signatures and
+//! retains the original certificates. Session state is kept in memory, keyed by node name on the
+//! client, and is discarded on every ring change, so a session under a removed key cannot resume.
 //!
-//! When the ring changes, new handshakes use the new one; connections that exist go on. Whoever owns one closes it when
-//! [`Tls::removed`] resolves.
-//!
-//! Called by the listener, by links and by the sessions' dialer. Never installs a process-wide provider.
-//! Bounds: a handshake takes at most [`limits::HANDSHAKE_TIME_MAX`], a connect at most what the caller says.
+//! Ring changes affect only new handshakes. The owner of a connection must close it when
+//! [`ClusterTls::wait_for_revocation`] resolves. No process-wide crypto provider is installed.
 
 pub(crate) mod verifier;
 pub(crate) mod buffered_socket;
@@ -52,23 +47,22 @@ use tokio_rustls::TlsStream;
 
 use super::KeyId;
 use super::KeyRing;
-use super::Keys;
-use super::Socket;
+use super::LiveKeyRing;
+use super::BufferedSocket;
 use certificates::ANY_NODE;
-use certificates::Authority;
+use certificates::CertificateAuthority;
 use certificates::local_name;
-use hedged_connect::reach;
-use verifier::Leaves;
-use verifier::Trust;
+use hedged_connect::connect_hedged;
+use verifier::CertResolver;
+use verifier::RingVerifier;
 use crate::limits;
 
 /// An encrypted connection between two processes of the cluster.
-pub type Connection = TlsStream<Socket>;
+pub type Connection = TlsStream<BufferedSocket>;
 
-/// Peers whose last sessions are remembered, on either side.
-const TICKETS: usize = 1024;
+const SESSION_CACHE_SIZE: usize = 1024;
 
-/// What a connection is for. One port serves both.
+/// Application protocol of a connection. Both protocols share one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Alpn {
     /// Streams: `starling-link/1`.
@@ -80,7 +74,7 @@ pub enum Alpn {
 impl Alpn {
     const ALL: [Self; 2] = [Self::Link, Self::Session];
 
-    /// The protocol's name in the handshake.
+    /// Returns the ALPN identifier.
     #[must_use]
     pub const fn name(self) -> &'static [u8] {
         match self {
@@ -90,28 +84,28 @@ impl Alpn {
     }
 }
 
-/// Why there is no connection.
+/// Failure to establish a TLS connection.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// The certificates of this process could not be made.
-    #[error("cannot make this process's certificate: {0}")]
+    /// Building the local certificates or configuration failed.
+    #[error("failed to create TLS certificate: {0}")]
     Setup(String),
-    /// No TCP connection.
+    /// The TCP connection failed.
     #[error("cannot connect to {0}: {1}")]
     Connect(SocketAddr, io::Error),
-    /// The other side accepts none of this side's keys: they were removed, or are of another cluster.
+    /// The two key rings have no key in common.
     #[error(
-        "the other side accepts none of this node's cluster keys ({0}); they were removed, or it is of another cluster"
+        "peer accepts none of this node's cluster keys ({0}); the keys were removed or the peer is in another cluster"
     )]
     NoSharedKey(String),
-    /// The handshake failed: mostly another node than was dialled.
-    #[error("TLS handshake failed (another node, or none of ours, at this address?): {0}")]
+    /// The handshake failed, usually because a different node is listening at the address.
+    #[error("TLS handshake failed (is a different node or service at this address?): {0}")]
     Handshake(io::Error),
-    /// It took too long.
-    #[error("no {0} within {1:?}")]
+    /// The named phase timed out.
+    #[error("{0} timed out after {1:?}")]
     Timeout(&'static str, Duration),
-    /// The other side speaks none of our protocols.
-    #[error("the other side asked for none of the protocols of this port")]
+    /// ALPN negotiation failed.
+    #[error("peer negotiated no supported ALPN protocol")]
     Protocol,
 }
 
@@ -121,148 +115,149 @@ impl TlsError {
     }
 }
 
-/// Makes and accepts connections in the name of one process. Cheap to clone.
+/// TLS connector and acceptor for one node. Cheap to clone.
 #[derive(Clone)]
-pub struct Tls(Arc<Shared>);
+pub struct ClusterTls(Arc<Shared>);
 
 struct Shared {
     node: NodeId,
-    keys: Keys,
-    material: ArcSwap<Material>,
-    making: Mutex<()>,
+    keys: LiveKeyRing,
+    configs: ArcSwap<TlsConfigs>,
+    rebuild_lock: Mutex<()>,
 }
 
-/// All that is made from one ring.
-struct Material {
+/// The rustls configurations derived from one ring.
+struct TlsConfigs {
     ring: Arc<KeyRing>,
-    trust: Arc<Trust>,
+    verifier: Arc<RingVerifier>,
     clients: [Arc<ClientConfig>; 2],
     server: Arc<ServerConfig>,
 }
 
-impl std::fmt::Debug for Tls {
+impl std::fmt::Debug for ClusterTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Tls({})", self.0.node)
+        write!(f, "ClusterTls({})", self.0.node)
     }
 }
 
-impl Tls {
-    /// For the process that calls itself `node`. Follows the keys when they are rolled.
-    pub fn new(keys: impl Into<Keys>, node: &NodeId) -> Result<Self, TlsError> {
+impl ClusterTls {
+    /// Issues certificates for `node`. They are reissued whenever the key ring changes.
+    pub fn new(keys: impl Into<LiveKeyRing>, node: &NodeId) -> Result<Self, TlsError> {
         let keys = keys.into();
-        let material = Material::make(keys.ring(), node)?;
-        let material = ArcSwap::from_pointee(material);
-        Ok(Self(Arc::new(Shared { node: node.clone(), keys, material, making: Mutex::new(()) })))
+        let configs = TlsConfigs::build(keys.ring(), node)?;
+        let configs = ArcSwap::from_pointee(configs);
+        Ok(Self(Arc::new(Shared { node: node.clone(), keys, configs, rebuild_lock: Mutex::new(()) })))
     }
 
-    /// What belongs to the ring of this moment.
-    fn material(&self) -> Result<Arc<Material>, TlsError> {
-        let made = self.0.material.load_full();
+    /// Returns the cached configurations, rebuilding them if the ring changed.
+    fn configs(&self) -> Result<Arc<TlsConfigs>, TlsError> {
+        let cached = self.0.configs.load_full();
         let ring = self.0.keys.ring();
-        if Arc::ptr_eq(&made.ring, &ring) {
-            return Ok(made);
+        if Arc::ptr_eq(&cached.ring, &ring) {
+            return Ok(cached);
         }
-        let _one = self.0.making.lock().unwrap_or_else(PoisonError::into_inner);
-        let (made, ring) = (self.0.material.load_full(), self.0.keys.ring());
-        if Arc::ptr_eq(&made.ring, &ring) {
-            return Ok(made);
+        let _guard = self.0.rebuild_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (cached, ring) = (self.0.configs.load_full(), self.0.keys.ring());
+        if Arc::ptr_eq(&cached.ring, &ring) {
+            return Ok(cached);
         }
-        let next = Arc::new(Material::make(ring, &self.0.node)?);
-        self.0.material.store(next.clone());
+        let next = Arc::new(TlsConfigs::build(ring, &self.0.node)?);
+        self.0.configs.store(next.clone());
         Ok(next)
     }
 
-    /// The keys that certificates are made of.
+    /// Returns the key ring from which certificates are derived.
     #[must_use]
-    pub fn keys(&self) -> &Keys {
+    pub fn keys(&self) -> &LiveKeyRing {
         &self.0.keys
     }
 
-    /// The key with which the other side has proved that it belongs here; `None` once that key was removed.
+    /// Returns the key that authenticated the peer, or `None` if that key has been removed.
     #[must_use]
-    pub fn key_of(&self, connection: &Connection) -> Option<KeyId> {
-        self.material().ok()?.trust.key_of(peer_leaf(connection)?)
+    pub fn peer_key_id(&self, connection: &Connection) -> Option<KeyId> {
+        self.configs().ok()?.verifier.issuer_key_id(peer_leaf(connection)?)
     }
 
-    /// Whether the other side's certificate is one of this node name.
+    /// Returns whether the peer's certificate was issued for `node`.
     #[must_use]
     pub fn is_node(&self, connection: &Connection, node: &NodeId) -> bool {
-        let (Some(leaf), Ok(material)) = (peer_leaf(connection), self.material()) else { return false };
-        material.trust.is_node(leaf, &local_name(node))
+        let (Some(leaf), Ok(configs)) = (peer_leaf(connection), self.configs()) else { return false };
+        configs.verifier.is_node(leaf, &local_name(node))
     }
 
-    /// Resolves once the key that the other side has proved is accepted no more. Holds nothing of the connection.
-    pub fn removed(&self, connection: &Connection) -> impl Future<Output = ()> + Send + 'static {
-        let (key, keys) = (self.key_of(connection), self.0.keys.clone());
+    /// Resolves once the peer's key is removed from the ring. Does not borrow the connection.
+    pub fn wait_for_revocation(&self, connection: &Connection) -> impl Future<Output = ()> + Send + 'static {
+        let (key, keys) = (self.peer_key_id(connection), self.0.keys.clone());
         async move {
             if let Some(key) = key {
-                keys.removed(key).await;
+                keys.wait_for_removal(key).await;
             }
         }
     }
 
-    /// Dials `address`. `node` says who must answer; without it any process of the cluster may.
+    /// Connects to `address`. The peer must be `node` if given; otherwise any cluster node is
+    /// accepted.
     pub async fn connect(
         &self,
         address: SocketAddr,
         node: Option<&NodeId>,
         alpn: Alpn,
-        connect_max: Duration,
+        connect_timeout: Duration,
     ) -> Result<Connection, TlsError> {
-        let stream = match timeout(connect_max, reach(address)).await {
+        let stream = match timeout(connect_timeout, connect_hedged(address)).await {
             Ok(connected) => connected.map_err(|error| TlsError::Connect(address, error))?,
-            Err(_) => return Err(TlsError::Timeout("TCP connection", connect_max)),
+            Err(_) => return Err(TlsError::Timeout("TCP connection", connect_timeout)),
         };
-        tune(&stream).map_err(|error| TlsError::Connect(address, error))?;
+        configure_socket(&stream).map_err(|error| TlsError::Connect(address, error))?;
         let name = node.map_or_else(|| ANY_NODE.to_owned(), local_name);
         let name = ServerName::try_from(name).map_err(TlsError::setup)?;
-        let material = self.material()?;
-        let connector = TlsConnector::from(material.clients[alpn as usize].clone());
-        let handshake = Box::pin(connector.connect(name, Socket::new(stream)));
-        let stream = within(handshake).await.map_err(|error| material.explain(error))?;
-        // The other side may have no such protocol; then it chose none.
+        let configs = self.configs()?;
+        let connector = TlsConnector::from(configs.clients[alpn as usize].clone());
+        let handshake = Box::pin(connector.connect(name, BufferedSocket::new(stream)));
+        let stream = with_handshake_timeout(handshake).await.map_err(|error| configs.classify_error(error))?;
+        // The handshake can succeed without a negotiated protocol.
         if stream.get_ref().1.alpn_protocol() != Some(alpn.name()) {
             return Err(TlsError::Protocol);
         }
         Ok(stream.into())
     }
 
-    /// Takes an accepted TCP connection through the handshake.
+    /// Performs the server handshake on an accepted TCP connection.
     pub async fn accept(&self, stream: TcpStream) -> Result<(Connection, Alpn), TlsError> {
-        tune(&stream).map_err(TlsError::Handshake)?;
-        let handshake = Box::pin(TlsAcceptor::from(self.material()?.server.clone()).accept(Socket::new(stream)));
-        let stream = within(handshake).await?;
-        let chosen = stream.get_ref().1.alpn_protocol();
-        let alpn = Alpn::ALL.into_iter().find(|alpn| Some(alpn.name()) == chosen).ok_or(TlsError::Protocol)?;
+        configure_socket(&stream).map_err(TlsError::Handshake)?;
+        let handshake = Box::pin(TlsAcceptor::from(self.configs()?.server.clone()).accept(BufferedSocket::new(stream)));
+        let stream = with_handshake_timeout(handshake).await?;
+        let negotiated = stream.get_ref().1.alpn_protocol();
+        let alpn = Alpn::ALL.into_iter().find(|alpn| Some(alpn.name()) == negotiated).ok_or(TlsError::Protocol)?;
         Ok((stream.into(), alpn))
     }
 }
 
-impl Material {
-    /// The sessions that may be resumed are not taken over: they end with each change.
-    fn make(ring: Arc<KeyRing>, node: &NodeId) -> Result<Self, TlsError> {
+impl TlsConfigs {
+    /// Starts with empty session caches, so that no session resumes across a ring change.
+    fn build(ring: Arc<KeyRing>, node: &NodeId) -> Result<Self, TlsError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let authorities = ring.keys().iter().map(Authority::of).collect::<Result<Vec<_>, _>>()?;
-        let trust = Arc::new(Trust::new(&authorities, &provider)?);
-        let leaf = |authority: &Authority| {
-            Ok::<_, TlsError>((authority.subject.clone(), Arc::new(authority.leaf(node, &provider)?)))
+        let authorities = ring.keys().iter().map(CertificateAuthority::from_key).collect::<Result<Vec<_>, _>>()?;
+        let verifier = Arc::new(RingVerifier::new(&authorities, &provider)?);
+        let leaf = |authority: &CertificateAuthority| {
+            Ok::<_, TlsError>((authority.subject.clone(), Arc::new(authority.issue_leaf(node, &provider)?)))
         };
-        let leaves = Arc::new(Leaves(authorities.iter().map(leaf).collect::<Result<_, _>>()?));
-        let client = |alpn| client_config(&provider, &trust, &leaves, alpn).map(Arc::new);
+        let resolver = Arc::new(CertResolver(authorities.iter().map(leaf).collect::<Result<_, _>>()?));
+        let client = |alpn| client_config(&provider, &verifier, &resolver, alpn).map(Arc::new);
         let clients = [client(Alpn::Link)?, client(Alpn::Session)?];
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(TlsError::setup)?
-            .with_client_cert_verifier(trust.clone())
-            .with_cert_resolver(leaves);
+            .with_client_cert_verifier(verifier.clone())
+            .with_cert_resolver(resolver);
         server.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
         server.send_tls13_tickets = 2;
-        server.session_storage = ServerSessionMemoryCache::new(TICKETS);
-        Ok(Self { ring, trust, clients, server: Arc::new(server) })
+        server.session_storage = ServerSessionMemoryCache::new(SESSION_CACHE_SIZE);
+        Ok(Self { ring, verifier, clients, server: Arc::new(server) })
     }
 
-    /// Says it when the other side accepts none of our keys: it tells us so by an alert of its own.
-    fn explain(&self, error: TlsError) -> TlsError {
+    /// A peer signals that there is no shared key with an `AccessDenied` alert.
+    fn classify_error(&self, error: TlsError) -> TlsError {
         let TlsError::Handshake(io) = &error else { return error };
         let tls = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match tls {
@@ -276,20 +271,20 @@ impl Material {
 
 fn client_config(
     provider: &Arc<CryptoProvider>,
-    trust: &Arc<Trust>,
-    leaves: &Arc<Leaves>,
+    verifier: &Arc<RingVerifier>,
+    resolver: &Arc<CertResolver>,
     alpn: Alpn,
 ) -> Result<ClientConfig, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::setup)?
         .dangerous()
-        .with_custom_certificate_verifier(trust.clone())
-        .with_client_cert_resolver(leaves.clone());
+        .with_custom_certificate_verifier(verifier.clone())
+        .with_client_cert_resolver(resolver.clone());
     config.alpn_protocols = vec![alpn.name().to_vec()];
-    // The name of the dialled node would be readable.
+    // SNI would expose the target node's name in plaintext.
     config.enable_sni = false;
-    config.resumption = Resumption::in_memory_sessions(TICKETS);
+    config.resumption = Resumption::in_memory_sessions(SESSION_CACHE_SIZE);
     Ok(config)
 }
 
@@ -297,15 +292,15 @@ fn peer_leaf(connection: &Connection) -> Option<&CertificateDer<'static>> {
     connection.get_ref().1.peer_certificates()?.first()
 }
 
-async fn within<T>(handshake: impl Future<Output = io::Result<T>>) -> Result<T, TlsError> {
-    match timeout(limits::HANDSHAKE_TIME_MAX, handshake).await {
-        Ok(done) => done.map_err(TlsError::Handshake),
-        Err(_) => Err(TlsError::Timeout("TLS handshake", limits::HANDSHAKE_TIME_MAX)),
+async fn with_handshake_timeout<T>(handshake: impl Future<Output = io::Result<T>>) -> Result<T, TlsError> {
+    match timeout(limits::HANDSHAKE_TIMEOUT, handshake).await {
+        Ok(result) => result.map_err(TlsError::Handshake),
+        Err(_) => Err(TlsError::Timeout("TLS handshake", limits::HANDSHAKE_TIMEOUT)),
     }
 }
 
-/// Small frames leave at once, and a connection whose other end is gone is noticed by the kernel.
-fn tune(stream: &TcpStream) -> io::Result<()> {
+/// Disables Nagle's algorithm and enables dead-peer detection in the kernel.
+fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(5));

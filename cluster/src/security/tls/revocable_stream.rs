@@ -1,7 +1,8 @@
-//! A connection that ends by itself some time after the key that its other end has proved was removed.
+//! Ends a connection after the peer's key is removed from the ring.
 //!
-//! For connections whose owner cannot close them in good order: actor sessions. It ends as if the other side had closed
-//! it, once nothing has moved for [`QUIET`], and after [`LOOKS`] times that in any case.
+//! Actor sessions cannot be closed gracefully by their owner. After revocation, reads return EOF
+//! once the stream is idle for [`IDLE_INTERVAL`], or after [`MAX_IDLE_CHECKS`] intervals at the
+//! latest.
 
 use std::io;
 use std::pin::Pin;
@@ -20,70 +21,68 @@ use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 
 use crate::security::Connection;
-use crate::security::Tls;
+use crate::security::ClusterTls;
 
-/// Answers under way arrive within this time of one another.
-const QUIET: Duration = Duration::from_secs(1);
-/// Longest life after the removal, in such times.
-const LOOKS: u32 = 10;
+/// Upper bound on the expected gap between in-flight responses.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_IDLE_CHECKS: u32 = 10;
 
-/// A connection that fades with its key.
-pub struct Fading<S = Connection> {
+/// A stream that returns EOF shortly after the peer's key is revoked.
+pub struct RevocableStream<S = Connection> {
     stream: S,
-    /// Bytes have moved since the last look.
-    moved: Arc<AtomicBool>,
-    /// Resolves when it is over; none afterwards.
-    over: Option<BoxFuture<'static, ()>>,
+    /// Set on I/O and cleared by each idle check.
+    active: Arc<AtomicBool>,
+    /// Resolves when the grace period ends; `None` afterward.
+    closed: Option<BoxFuture<'static, ()>>,
 }
 
-impl Tls {
-    /// Ties a connection to the key that its other end has proved.
+impl ClusterTls {
+    /// Wraps `connection` so that it ends when the peer's key is revoked.
     #[must_use]
-    pub fn fading(&self, connection: Connection) -> Fading {
-        let removed = self.removed(&connection);
-        Fading::new(connection, removed, QUIET, LOOKS)
+    pub fn revocable(&self, connection: Connection) -> RevocableStream {
+        let revoked = self.wait_for_revocation(&connection);
+        RevocableStream::new(connection, revoked, IDLE_INTERVAL, MAX_IDLE_CHECKS)
     }
 }
 
-impl<S> Fading<S> {
-    /// Looks every `quiet` whether bytes have moved, at most `looks` times.
-    fn new(stream: S, removed: impl Future<Output = ()> + Send + 'static, quiet: Duration, looks: u32) -> Self {
-        let moved = Arc::new(AtomicBool::new(false));
-        let seen = moved.clone();
-        let over = async move {
-            removed.await;
-            for _ in 0..looks {
-                seen.store(false, Ordering::Relaxed);
-                tokio::time::sleep(quiet).await;
-                if !seen.load(Ordering::Relaxed) {
+impl<S> RevocableStream<S> {
+    fn new(stream: S, revoked: impl Future<Output = ()> + Send + 'static, idle_interval: Duration, max_checks: u32) -> Self {
+        let active = Arc::new(AtomicBool::new(false));
+        let activity = active.clone();
+        let closed = async move {
+            revoked.await;
+            for _ in 0..max_checks {
+                activity.store(false, Ordering::Relaxed);
+                tokio::time::sleep(idle_interval).await;
+                if !activity.load(Ordering::Relaxed) {
                     return;
                 }
             }
         };
-        Self { stream, moved, over: Some(over.boxed()) }
+        Self { stream, active, closed: Some(closed.boxed()) }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Fading<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RevocableStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match &mut self.over {
-            Some(over) => {
-                if over.poll_unpin(cx).is_ready() {
-                    self.over = None;
+        match &mut self.closed {
+            Some(closed) => {
+                if closed.poll_unpin(cx).is_ready() {
+                    self.closed = None;
                     return Poll::Ready(Ok(()));
                 }
             }
             None => return Poll::Ready(Ok(())),
         }
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        self.moved.store(true, Ordering::Relaxed);
+        self.active.store(true, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Fading<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RevocableStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.moved.store(true, Ordering::Relaxed);
+        self.active.store(true, Ordering::Relaxed);
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -104,33 +103,33 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_lives_as_long_as_its_key_and_then_ends_even_if_somebody_talks_on() {
-        for (chatty, quiet, looks) in [(false, 1, u32::MAX), (true, 20, 2)] {
-            let (mut near, far) = tokio::io::duplex(64);
-            let (remove, removed) = tokio::sync::oneshot::channel::<()>();
-            let removed = async move { assert!(removed.await.is_ok()) };
-            let mut far = Fading::new(far, removed, Duration::from_millis(quiet), looks);
+    async fn ends_after_revocation_whether_idle_or_busy() {
+        for (keep_writing, idle_interval, max_checks) in [(false, 1, u32::MAX), (true, 20, 2)] {
+            let (mut writer, reader) = tokio::io::duplex(64);
+            let (revoke, revoked) = tokio::sync::oneshot::channel::<()>();
+            let revoked = async move { assert!(revoked.await.is_ok()) };
+            let mut reader = RevocableStream::new(reader, revoked, Duration::from_millis(idle_interval), max_checks);
             let mut bytes = [0; 6];
             for _ in 0..50 {
-                near.write_all(b"before").await.unwrap();
-                far.read_exact(&mut bytes).await.unwrap();
+                writer.write_all(b"before").await.unwrap();
+                reader.read_exact(&mut bytes).await.unwrap();
             }
-            remove.send(()).unwrap();
-            let talk = async {
-                while chatty && near.write_all(b"x").await.is_ok() {
+            revoke.send(()).unwrap();
+            let write = async {
+                while keep_writing && writer.write_all(b"x").await.is_ok() {
                     tokio::task::yield_now().await;
                 }
                 std::future::pending::<()>().await;
             };
-            let read = async { while far.read(&mut bytes).await.unwrap() > 0 {} };
+            let read = async { while reader.read(&mut bytes).await.unwrap() > 0 {} };
             let ended = async {
                 tokio::select! {
-                    () = talk => {}
+                    () = write => {}
                     () = read => {}
                 }
             };
-            assert!(tokio::time::timeout(Duration::from_secs(20), ended).await.is_ok(), "chatty: {chatty}");
-            assert_eq!(far.read(&mut bytes).await.unwrap(), 0, "over stays over");
+            assert!(tokio::time::timeout(Duration::from_secs(20), ended).await.is_ok(), "keep_writing: {keep_writing}");
+            assert_eq!(reader.read(&mut bytes).await.unwrap(), 0, "EOF is permanent");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Which certificates a node takes, and which of its own it shows: those of any key in the ring.
+//! Certificate verification and selection for a key ring.
 //!
-//! Both sides of a handshake say which keys they accept, by their public ids. Each shows the leaf of its primary key if
-//! the other side takes that, else one that it does take; so two nodes meet when their rings share any key. A side
-//! that shares none is refused before a certificate is sent. Called by rustls during handshakes.
+//! Both peers advertise the certificate authorities they accept. Each presents the first acceptable
+//! leaf, preferring its primary key, so a handshake succeeds if the rings share any key. Otherwise
+//! the handshake fails before a certificate is sent.
 
 use std::sync::Arc;
 
@@ -34,76 +34,76 @@ use rustls::sign::CertifiedKey;
 use crate::security::KeyId;
 use crate::security::TlsError;
 use super::certificates::ANY_NODE;
-use super::certificates::Authority;
-use super::certificates::NodeNames;
+use super::certificates::CertificateAuthority;
+use super::certificates::NodeNameHasher;
 
-/// The authorities of a ring, the primary first.
-pub(super) struct Trust {
-    keys: Vec<Trusted>,
+/// Accepts certificates issued under any key in the ring.
+pub(super) struct RingVerifier {
+    keys: Vec<KeyVerifier>,
     subjects: Vec<DistinguishedName>,
     provider: Arc<CryptoProvider>,
 }
 
-struct Trusted {
+struct KeyVerifier {
     id: KeyId,
     key_name: ServerName<'static>,
-    names: NodeNames,
-    servers: Arc<WebPkiServerVerifier>,
-    clients: Arc<dyn ClientCertVerifier>,
+    name_hasher: NodeNameHasher,
+    server_verifier: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
-impl std::fmt::Debug for Trust {
+impl std::fmt::Debug for RingVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(self.keys.iter().map(|key| key.id.to_string())).finish()
     }
 }
 
-impl Trust {
-    pub(super) fn new(authorities: &[Authority], provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
-        let trusted = |authority: &Authority| {
+impl RingVerifier {
+    pub(super) fn new(authorities: &[CertificateAuthority], provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
+        let build_verifier = |authority: &CertificateAuthority| {
             let roots = Arc::new(authority.roots.clone());
-            let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-            let clients = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build();
-            Ok(Trusted {
+            let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+            let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build();
+            Ok(KeyVerifier {
                 id: authority.id,
                 key_name: authority.key_name.clone(),
-                names: authority.names.clone(),
-                servers: servers.map_err(TlsError::setup)?,
-                clients: clients.map_err(TlsError::setup)?,
+                name_hasher: authority.name_hasher.clone(),
+                server_verifier: server_verifier.map_err(TlsError::setup)?,
+                client_verifier: client_verifier.map_err(TlsError::setup)?,
             })
         };
         Ok(Self {
-            keys: authorities.iter().map(trusted).collect::<Result<_, TlsError>>()?,
+            keys: authorities.iter().map(build_verifier).collect::<Result<_, TlsError>>()?,
             subjects: authorities.iter().map(|authority| authority.subject.clone()).collect(),
             provider: provider.clone(),
         })
     }
 
-    /// The key under which a leaf that was verified before is certified.
-    pub(super) fn key_of(&self, leaf: &CertificateDer<'_>) -> Option<KeyId> {
-        self.trusted(leaf).map(|trusted| trusted.id)
+    /// Returns the key that issued `leaf`, which must already be verified.
+    pub(super) fn issuer_key_id(&self, leaf: &CertificateDer<'_>) -> Option<KeyId> {
+        self.find_verifier(leaf).map(|verifier| verifier.id)
     }
 
-    /// Whether a leaf that was verified before is of the node that has this local name.
+    /// Returns whether `leaf`, which must already be verified, was issued for `local_name`.
     pub(super) fn is_node(&self, leaf: &CertificateDer<'_>, local_name: &str) -> bool {
-        self.trusted(leaf).is_some_and(|trusted| trusted.is_node(leaf, local_name).is_ok())
+        self.find_verifier(leaf).is_some_and(|verifier| verifier.is_node(leaf, local_name).is_ok())
     }
 
-    fn trusted(&self, leaf: &CertificateDer<'_>) -> Option<&Trusted> {
+    fn find_verifier(&self, leaf: &CertificateDer<'_>) -> Option<&KeyVerifier> {
         let leaf = ParsedCertificate::try_from(leaf).ok()?;
-        self.keys.iter().find(|trusted| verify_server_name(&leaf, &trusted.key_name).is_ok())
+        self.keys.iter().find(|verifier| verify_server_name(&leaf, &verifier.key_name).is_ok())
     }
 }
 
-impl Trusted {
+impl KeyVerifier {
     fn is_node(&self, leaf: &CertificateDer<'_>, local_name: &str) -> Result<(), Error> {
-        let name = ServerName::try_from(self.names.hidden(local_name));
+        let name = ServerName::try_from(self.name_hasher.hash(local_name));
         let name = name.map_err(|_| Error::InvalidCertificate(CertificateError::NotValidForName))?;
         verify_server_name(&ParsedCertificate::try_from(leaf)?, &name)
     }
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for RingVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -112,16 +112,16 @@ impl ServerCertVerifier for Trust {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let mut refused = Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        for trusted in &self.keys {
-            // The name of the key is asked for as well: a leaf says truly under which key it is.
-            match trusted.servers.verify_server_cert(leaf, intermediates, &trusted.key_name, ocsp, now) {
+        let mut last_error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        for verifier in &self.keys {
+            // Verifying `key_name` ensures that the leaf names the key that issued it.
+            match verifier.server_verifier.verify_server_cert(leaf, intermediates, &verifier.key_name, ocsp, now) {
                 Ok(verified) if server_name.to_str() == ANY_NODE => return Ok(verified),
-                Ok(verified) => return trusted.is_node(leaf, &server_name.to_str()).map(|()| verified),
-                Err(error) => refused = error,
+                Ok(verified) => return verifier.is_node(leaf, &server_name.to_str()).map(|()| verified),
+                Err(error) => last_error = error,
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
     fn verify_tls12_signature(
@@ -151,7 +151,7 @@ impl ServerCertVerifier for Trust {
     }
 }
 
-impl ClientCertVerifier for Trust {
+impl ClientCertVerifier for RingVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.subjects
     }
@@ -162,17 +162,17 @@ impl ClientCertVerifier for Trust {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let mut refused = Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        for trusted in &self.keys {
-            match trusted.clients.verify_client_cert(leaf, intermediates, now) {
+        let mut last_error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        for verifier in &self.keys {
+            match verifier.client_verifier.verify_client_cert(leaf, intermediates, now) {
                 Ok(verified) => {
-                    return verify_server_name(&ParsedCertificate::try_from(leaf)?, &trusted.key_name)
+                    return verify_server_name(&ParsedCertificate::try_from(leaf)?, &verifier.key_name)
                         .map(|()| verified);
                 }
-                Err(error) => refused = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
     fn verify_tls12_signature(
@@ -198,31 +198,31 @@ impl ClientCertVerifier for Trust {
     }
 }
 
-/// The leaves of this process, that of the primary key first.
-pub(super) struct Leaves(pub(super) Vec<(DistinguishedName, Arc<CertifiedKey>)>);
+/// This process's leaf certificates by issuer, primary key first.
+pub(super) struct CertResolver(pub(super) Vec<(DistinguishedName, Arc<CertifiedKey>)>);
 
-impl std::fmt::Debug for Leaves {
+impl std::fmt::Debug for CertResolver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Leaves({})", self.0.len())
+        write!(f, "CertResolver({})", self.0.len())
     }
 }
 
-impl Leaves {
-    fn taken_by(&self, accepts: impl Fn(&[u8]) -> bool) -> Option<Arc<CertifiedKey>> {
+impl CertResolver {
+    fn first_accepted(&self, accepts: impl Fn(&[u8]) -> bool) -> Option<Arc<CertifiedKey>> {
         self.0.iter().find(|(subject, _)| accepts(subject.as_ref())).map(|(_, leaf)| leaf.clone())
     }
 }
 
-impl ResolvesServerCert for Leaves {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let accepted = hello.certificate_authorities()?;
-        self.taken_by(|subject| accepted.iter().any(|name| name.as_ref() == subject))
+        self.first_accepted(|subject| accepted.iter().any(|name| name.as_ref() == subject))
     }
 }
 
-impl ResolvesClientCert for Leaves {
+impl ResolvesClientCert for CertResolver {
     fn resolve(&self, accepted: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.taken_by(|subject| accepted.contains(&subject))
+        self.first_accepted(|subject| accepted.contains(&subject))
     }
 
     fn has_certs(&self) -> bool {

@@ -1,7 +1,7 @@
-//! A tool's way into a cluster: one link to any node, without being a member.
+//! Control-plane access for non-member clients such as the CLI.
 //!
-//! Called by the command line. The link's tasks are owned by the [`ControlClient`] and end with it.
-//! [`ControlEndpoint`] is the node's side: it answers the same operations as actor sessions do.
+//! [`ControlClient`] opens a link to any node, where [`ControlEndpoint`] serves the same operations
+//! as actor sessions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,47 +19,47 @@ use starling_ids::RequestId;
 use thiserror::Error;
 use tokio::task::JoinSet;
 
-use super::handshake::Established;
-use super::handshake::greet;
+use super::handshake::EstablishedLink;
+use super::handshake::client_handshake;
 use super::io;
-use super::mux::Ended;
+use super::mux::LinkExit;
 use super::mux::Mux;
 use super::mux::OpenError;
-use super::timeouts::Timings;
-use crate::control::Ops;
+use super::timeouts::LinkTimeouts;
+use crate::control::OpRegistry;
 use crate::security::Alpn;
-use crate::security::Keys;
-use crate::security::Tls;
+use crate::security::LiveKeyRing;
+use crate::security::ClusterTls;
 use crate::security::TlsError;
-use crate::supervision::Tasks;
+use crate::supervision::TaskSpawner;
 use crate::transport::stream::Context;
 use crate::transport::stream::Endpoints;
-use crate::error::Fault;
-use crate::error::FaultKind;
-use crate::transport::stream::Incoming;
-use crate::transport::stream::Opened;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
+use crate::transport::stream::IncomingStream;
+use crate::transport::stream::OpenedStream;
 use crate::error::StreamError;
 use crate::transport::stream::StreamHandler;
 use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHead;
-use crate::transport::wire::Party;
+use crate::transport::wire::OpenHeader;
+use crate::transport::wire::PeerKind;
 use crate::limits;
 
-/// The endpoint that answers control operations on every node.
+/// Endpoint that serves control operations on every node.
 pub const CONTROL_ENDPOINT: &str = "starling/node/control";
 
-/// Why a tool could not talk to a node.
+/// Error from connecting to a node.
 #[derive(Debug, Error)]
 pub enum ClientError {
-    /// A fixed name was refused; cannot happen.
+    /// A built-in name failed validation, which indicates a bug.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// No encrypted connection.
+    /// The TLS connection failed.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A connection, but no link on it.
+    /// The hello exchange failed.
     #[error("{0}")]
-    Hello(String),
+    Handshake(String),
 }
 
 /// A link to one node. Dropping it closes the link.
@@ -71,59 +71,59 @@ pub struct ControlClient {
 }
 
 impl ControlClient {
-    /// Connects to any node at `address` that holds one of the same keys.
-    pub async fn connect(address: SocketAddr, keys: impl Into<Keys>) -> Result<Self, ClientError> {
+    /// Connects to the node at `address`, which must accept one of `keys`.
+    pub async fn connect(address: SocketAddr, keys: impl Into<LiveKeyRing>) -> Result<Self, ClientError> {
         let name = NodeId::new("client")?;
-        let tls = Tls::new(keys, &name)?;
-        let connection = tls.connect(address, None, Alpn::Link, limits::DIAL_TIME_MAX).await?;
-        let hello = Hello::new(Party::Client, name, Incarnation(0), "starling client".to_owned());
-        let established = greet(connection, &hello).await.map_err(|error| ClientError::Hello(error.to_string()))?;
-        Ok(Self::over(established, EndpointName::new(CONTROL_ENDPOINT)?))
+        let tls = ClusterTls::new(keys, &name)?;
+        let connection = tls.connect(address, None, Alpn::Link, limits::DIAL_TIMEOUT).await?;
+        let hello = Hello::new(PeerKind::Client, name, Incarnation(0), "starling client".to_owned());
+        let established = client_handshake(connection, &hello).await.map_err(|error| ClientError::Handshake(error.to_string()))?;
+        Ok(Self::from_connection(established, EndpointName::new(CONTROL_ENDPOINT)?))
     }
 
-    fn over(established: Established, control: EndpointName) -> Self {
-        let Established { connection, decoder, peer, dialled } = established;
-        let mux = Mux::new(&peer, dialled, Endpoints::default(), Tasks::closed(0));
-        let (from, to) = tokio::io::split(connection);
+    fn from_connection(established: EstablishedLink, control: EndpointName) -> Self {
+        let EstablishedLink { connection, decoder, peer, is_dialer } = established;
+        let mux = Mux::new(&peer, is_dialer, Endpoints::default(), TaskSpawner::closed(0));
+        let (reader, writer) = tokio::io::split(connection);
         let mut tasks = JoinSet::new();
-        let ends = |mux: Arc<Mux>| move |ended: Ended| mux.end(&ended);
-        let (end, reading) = (ends(mux.clone()), io::read(mux.clone(), from, decoder));
-        tasks.spawn(async move { end(reading.await) });
-        let (end, writing) = (ends(mux.clone()), io::write(mux.clone(), to));
-        tasks.spawn(async move { end(writing.await) });
-        // A tool closes when it is done, not when it is idle.
-        let timings = Timings { link_idle: Duration::from_secs(u64::from(u32::MAX)), ..Timings::default() };
-        let (end, watching) = (ends(mux.clone()), io::watch(mux.clone(), timings));
-        tasks.spawn(async move { end(watching.await) });
+        let exit_handler = |mux: Arc<Mux>| move |exit: LinkExit| mux.terminate(&exit);
+        let (on_exit, reading) = (exit_handler(mux.clone()), io::read_loop(mux.clone(), reader, decoder));
+        tasks.spawn(async move { on_exit(reading.await) });
+        let (on_exit, writing) = (exit_handler(mux.clone()), io::write_loop(mux.clone(), writer));
+        tasks.spawn(async move { on_exit(writing.await) });
+        // Disable the idle timeout: the link stays open until the client is dropped.
+        let timeouts = LinkTimeouts { idle_timeout: Duration::from_secs(u64::from(u32::MAX)), ..LinkTimeouts::default() };
+        let (on_exit, keepalive) = (exit_handler(mux.clone()), io::keepalive_loop(mux.clone(), timeouts));
+        tasks.spawn(async move { on_exit(keepalive.await) });
         Self { mux, control, _tasks: tasks }
     }
 
-    /// The node that answers.
+    /// Returns the name of the connected node.
     #[must_use]
     pub fn node(&self) -> &NodeId {
         &self.mux.peer
     }
 
-    /// Its life.
+    /// Returns the incarnation of the connected node.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.mux.incarnation
     }
 
-    /// Asks the node to do a control operation and waits for its answer, at most `limit`.
-    pub async fn call(&self, op: &str, body: Bytes, limit: Duration) -> Result<Bytes, Fault> {
-        let context = Context::new(RequestId(rand::random()), limit);
-        match self.open(&self.control, context, pack(op, &body)?).await {
+    /// Calls a control operation and waits up to `timeout` for the response.
+    pub async fn call(&self, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
+        let context = Context::new(RequestId(rand::random()), timeout);
+        match self.open(&self.control, context, encode_request(op, &body)?).await {
             Ok(opened) => Ok(opened.reply),
-            Err(StreamError::Rejected(fault)) => Err(fault),
-            Err(StreamError::Deadline) => Err(Fault::new(FaultKind::DeadlineExceeded, format!("no answer to {op}"))),
-            Err(error) => Err(Fault::new(FaultKind::Unavailable, error.to_string())),
+            Err(StreamError::Rejected(error)) => Err(error),
+            Err(StreamError::Deadline) => Err(RpcError::new(RpcErrorKind::DeadlineExceeded, format!("{op} request timed out"))),
+            Err(error) => Err(RpcError::new(RpcErrorKind::Unavailable, error.to_string())),
         }
     }
 
     /// Opens a stream to an endpoint of the node.
-    pub async fn open(&self, endpoint: &EndpointName, context: Context, body: Bytes) -> Result<Opened, StreamError> {
-        match self.mux.open(OpenHead { endpoint: endpoint.clone(), context }, body).await {
+    pub async fn open(&self, endpoint: &EndpointName, context: Context, body: Bytes) -> Result<OpenedStream, StreamError> {
+        match self.mux.open(OpenHeader { endpoint: endpoint.clone(), context }, body).await {
             Ok(opened) => Ok(opened),
             Err(OpenError::Stream(error)) => Err(error),
             Err(OpenError::Closed) => Err(StreamError::Broken("the node closed the link".to_owned())),
@@ -131,59 +131,60 @@ impl ControlClient {
     }
 }
 
-/// `length of the name u8 | name | body`.
-fn pack(op: &str, body: &[u8]) -> Result<Bytes, Fault> {
+/// Layout: `name length u8 | name | body`.
+fn encode_request(op: &str, body: &[u8]) -> Result<Bytes, RpcError> {
     let Ok(length) = u8::try_from(op.len()) else {
-        return Err(Fault::new(FaultKind::Invalid, "an operation's name has at most 255 bytes"));
+        return Err(RpcError::new(RpcErrorKind::Invalid, "operation name exceeds 255 bytes"));
     };
-    let mut packed = BytesMut::with_capacity(1 + op.len() + body.len());
-    packed.put_u8(length);
-    packed.put_slice(op.as_bytes());
-    packed.put_slice(body);
-    Ok(packed.freeze())
+    let mut encoded = BytesMut::with_capacity(1 + op.len() + body.len());
+    encoded.put_u8(length);
+    encoded.put_slice(op.as_bytes());
+    encoded.put_slice(body);
+    Ok(encoded.freeze())
 }
 
-fn unpack(packed: &Bytes) -> Option<(&str, Bytes)> {
-    let end = 1 + usize::from(*packed.first()?);
-    let op = std::str::from_utf8(packed.get(1..end)?).ok()?;
-    Some((op, packed.slice(end..)))
+fn decode_request(encoded: &Bytes) -> Option<(&str, Bytes)> {
+    let name_end = 1 + usize::from(*encoded.first()?);
+    let op = std::str::from_utf8(encoded.get(1..name_end)?).ok()?;
+    Some((op, encoded.slice(name_end..)))
 }
 
-/// Answers control operations that come as streams: the accept carries the answer, a reject the fault.
+/// Serves control operations over streams. The accept frame carries the response, and the reject
+/// frame carries an error.
 #[derive(Debug)]
-pub struct ControlEndpoint(pub Ops);
+pub struct ControlEndpoint(pub OpRegistry);
 
 impl StreamHandler for ControlEndpoint {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let ops = self.0.clone();
         Box::pin(async move {
-            let Some((op, body)) = unpack(&incoming.body) else {
-                incoming.acceptor.reject(Fault::new(FaultKind::Invalid, "not a control operation"));
+            let Some((op, body)) = decode_request(&incoming.body) else {
+                incoming.acceptor.reject(RpcError::new(RpcErrorKind::Invalid, "not a control operation"));
                 return;
             };
-            match ops.answer(incoming.peer, op, body).await {
+            match ops.dispatch(incoming.peer, op, body).await {
                 Ok(reply) => {
                     if let Some((tx, _rx)) = incoming.acceptor.accept(reply) {
                         tx.end();
                     }
                 }
-                Err(fault) => incoming.acceptor.reject(fault),
+                Err(error) => incoming.acceptor.reject(error),
             }
         })
     }
 }
 
 #[cfg(test)]
-mod unit {
+mod tests {
     use super::*;
 
     #[test]
-    fn an_operation_is_packed_with_its_name() {
-        let packed = pack("a/b", b"body").unwrap();
-        assert_eq!(unpack(&packed), Some(("a/b", Bytes::from_static(b"body"))));
+    fn request_encoding_round_trips() {
+        let encoded = encode_request("a/b", b"body").unwrap();
+        assert_eq!(decode_request(&encoded), Some(("a/b", Bytes::from_static(b"body"))));
         for bad in [&b""[..], &[5, b'a'], &[1, 0xff]] {
-            assert_eq!(unpack(&Bytes::copy_from_slice(bad)), None);
+            assert_eq!(decode_request(&Bytes::copy_from_slice(bad)), None);
         }
-        assert!(pack(&"x".repeat(256), b"").is_err());
+        assert!(encode_request(&"x".repeat(256), b"").is_err());
     }
 }

@@ -1,7 +1,7 @@
-//! The first words on a link: both ends say hello, and a wrong one is told why before it is shut out.
+//! Link handshake: both ends exchange `Hello` frames and verify protocol version and identity.
 //!
-//! Called by the dialler and the listener inside their own time limits. Bounds: one hello within
-//! [`limits::HANDSHAKE_TIME_MAX`].
+//! A rejected dialer receives the reason in a `Goodbye` frame. The exchange must finish within
+//! [`limits::HANDSHAKE_TIMEOUT`].
 
 use bytes::BytesMut;
 use starling_metrics::Metric;
@@ -11,118 +11,117 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
 use crate::security::Connection;
-use crate::security::Tls;
+use crate::security::ClusterTls;
 use crate::security::TlsError;
-use crate::transport::wire::Closing;
+use crate::transport::wire::CloseReason;
 use crate::transport::wire::Decoder;
 use crate::transport::wire::Frame;
 use crate::transport::wire::Hello;
-use crate::transport::wire::Party;
+use crate::transport::wire::PeerKind;
 use crate::transport::wire::WireError;
 use crate::transport::wire::encode;
 use crate::limits;
-use crate::transport::wire::settle;
+use crate::transport::wire::negotiate_version;
 
-/// A connection on which both ends have said hello.
-pub(crate) struct Established {
+/// A connection that has completed the handshake.
+pub(crate) struct EstablishedLink {
     pub(crate) connection: Connection,
-    /// Holds what came after the hello.
+    /// May hold bytes received after the peer's `Hello`.
     pub(crate) decoder: Decoder,
     pub(crate) peer: Hello,
-    /// Whether this side dialled.
-    pub(crate) dialled: bool,
+    pub(crate) is_dialer: bool,
 }
 
-/// Why a link did not come about.
 #[derive(Debug, Error)]
 pub(crate) enum HandshakeError {
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("the connection ended in the hello: {0}")]
+    #[error("connection lost during handshake: {0}")]
     Io(#[from] std::io::Error),
     #[error(transparent)]
     Wire(#[from] WireError),
-    #[error("no hello within {:?}", limits::HANDSHAKE_TIME_MAX)]
+    #[error("handshake timed out after {:?}", limits::HANDSHAKE_TIMEOUT)]
     Timeout,
-    #[error("the node was declared down, or is elsewhere now")]
-    Gone,
-    #[error("refused by the other side: {0:?}")]
-    Refused(Closing),
-    #[error("refused: {0:?}")]
-    Refuse(Closing),
-    #[error("another frame came instead of a hello")]
-    NotHello,
+    #[error("node was declared down, restarted or changed address")]
+    TargetChanged,
+    #[error("handshake rejected by peer: {0:?}")]
+    RejectedByPeer(CloseReason),
+    #[error("handshake rejected: {0:?}")]
+    Rejected(CloseReason),
+    #[error("expected a hello frame")]
+    UnexpectedFrame,
 }
 
-/// The dialler's part: speak first.
-pub(crate) async fn greet(mut connection: Connection, ours: &Hello) -> Result<Established, HandshakeError> {
+/// Sends the local `Hello`, then reads and validates the peer's.
+pub(crate) async fn client_handshake(mut connection: Connection, local: &Hello) -> Result<EstablishedLink, HandshakeError> {
     let exchange = async {
         let mut decoder = Decoder::default();
-        say(&mut connection, &Frame::Hello(Box::new(ours.clone()))).await?;
-        let peer = hear(&mut connection, &mut decoder).await?;
-        settle(ours, &peer).map_err(|why| HandshakeError::Refuse(Closing::Refused(why)))?;
+        write_frame(&mut connection, &Frame::Hello(Box::new(local.clone()))).await?;
+        let peer = read_hello(&mut connection, &mut decoder).await?;
+        negotiate_version(local, &peer).map_err(|reason| HandshakeError::Rejected(CloseReason::Rejected(reason)))?;
         Ok::<_, HandshakeError>((decoder, peer))
     };
     let (decoder, peer) =
-        timeout(limits::HANDSHAKE_TIME_MAX, exchange).await.map_err(|_| HandshakeError::Timeout)??;
-    Ok(Established { connection, decoder, peer, dialled: true })
+        timeout(limits::HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)??;
+    Ok(EstablishedLink { connection, decoder, peer, is_dialer: true })
 }
 
-/// The acceptor's part: listen, check, answer. `admit` adds what only the directory knows.
-pub(crate) async fn answer(
+/// Validates the peer's `Hello`, then replies. `admit` performs checks that need the service
+/// directory.
+pub(crate) async fn server_handshake(
     mut connection: Connection,
-    tls: &Tls, ours: &Hello,
-    admit: impl Fn(&Hello) -> Result<(), Closing>,
-) -> Result<Established, HandshakeError> {
+    tls: &ClusterTls, local: &Hello,
+    admit: impl Fn(&Hello) -> Result<(), CloseReason>,
+) -> Result<EstablishedLink, HandshakeError> {
     let exchange = async {
         let mut decoder = Decoder::default();
-        let peer = hear(&mut connection, &mut decoder).await?;
-        if let Err(why) = check(tls, &connection, ours, &peer).and_then(|()| admit(&peer)) {
-            if matches!(why, Closing::Stale { .. }) {
-                metrics::counter!(Metric::StaleRefused.name(), "kind" => "link").increment(1);
+        let peer = read_hello(&mut connection, &mut decoder).await?;
+        if let Err(reason) = validate_peer(tls, &connection, local, &peer).and_then(|()| admit(&peer)) {
+            if matches!(reason, CloseReason::Stale { .. }) {
+                metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link").increment(1);
             }
-            say(&mut connection, &Frame::Goodbye(why.clone())).await?;
+            write_frame(&mut connection, &Frame::Goodbye(reason.clone())).await?;
             connection.shutdown().await?;
-            return Err(HandshakeError::Refuse(why));
+            return Err(HandshakeError::Rejected(reason));
         }
-        say(&mut connection, &Frame::Hello(Box::new(ours.clone()))).await?;
+        write_frame(&mut connection, &Frame::Hello(Box::new(local.clone()))).await?;
         Ok::<_, HandshakeError>((decoder, peer))
     };
     let (decoder, peer) =
-        timeout(limits::HANDSHAKE_TIME_MAX, exchange).await.map_err(|_| HandshakeError::Timeout)??;
-    Ok(Established { connection, decoder, peer, dialled: false })
+        timeout(limits::HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)??;
+    Ok(EstablishedLink { connection, decoder, peer, is_dialer: false })
 }
 
-fn check(tls: &Tls, connection: &Connection, ours: &Hello, peer: &Hello) -> Result<(), Closing> {
-    settle(ours, peer).map_err(Closing::Refused)?;
-    if peer.party == Party::Node && !tls.is_node(connection, &peer.node) {
-        return Err(Closing::Refused(format!("the certificate is not one of node {}", peer.node)));
+fn validate_peer(tls: &ClusterTls, connection: &Connection, local: &Hello, peer: &Hello) -> Result<(), CloseReason> {
+    negotiate_version(local, peer).map_err(CloseReason::Rejected)?;
+    if peer.party == PeerKind::Node && !tls.is_node(connection, &peer.node) {
+        return Err(CloseReason::Rejected(format!("certificate does not belong to node {}", peer.node)));
     }
-    if peer.party == Party::Node && peer.node == ours.node {
-        return Err(Closing::Refused(format!("this node is called {} too", peer.node)));
+    if peer.party == PeerKind::Node && peer.node == local.node {
+        return Err(CloseReason::Rejected(format!("both nodes are named {}", peer.node)));
     }
-    match &peer.wanted {
-        Some((node, _)) if *node != ours.node => {
-            Err(Closing::Refused(format!("this is node {}, not {node}", ours.node)))
+    match &peer.target {
+        Some((node, _)) if *node != local.node => {
+            Err(CloseReason::Rejected(format!("this is node {}, not {node}", local.node)))
         }
-        Some((_, incarnation)) if *incarnation != ours.incarnation => Err(Closing::Stale { current: ours.incarnation }),
+        Some((_, incarnation)) if *incarnation != local.incarnation => Err(CloseReason::Stale { current: local.incarnation }),
         _ => Ok(()),
     }
 }
 
-async fn say(connection: &mut Connection, frame: &Frame) -> std::io::Result<()> {
+async fn write_frame(connection: &mut Connection, frame: &Frame) -> std::io::Result<()> {
     let mut bytes = BytesMut::new();
     encode(frame, &mut bytes);
     connection.write_all(&bytes).await?;
     connection.flush().await
 }
 
-async fn hear(connection: &mut Connection, decoder: &mut Decoder) -> Result<Hello, HandshakeError> {
+async fn read_hello(connection: &mut Connection, decoder: &mut Decoder) -> Result<Hello, HandshakeError> {
     loop {
         match decoder.decode()? {
             Some(Frame::Hello(hello)) => return Ok(*hello),
-            Some(Frame::Goodbye(why)) => return Err(HandshakeError::Refused(why)),
-            Some(_) => return Err(HandshakeError::NotHello),
+            Some(Frame::Goodbye(reason)) => return Err(HandshakeError::RejectedByPeer(reason)),
+            Some(_) => return Err(HandshakeError::UnexpectedFrame),
             None => {
                 if connection.read_buf(decoder.buffer()).await? == 0 {
                     return Err(std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into());

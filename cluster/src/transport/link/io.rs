@@ -1,10 +1,7 @@
-//! Bytes of one link: a loop that reads, one that writes, one that watches for silence.
+//! Read, write and keepalive loops of a link. Each returns its exit reason.
 //!
-//! Run as tasks that the link's owner holds. Each returns why it ended. Never: knows what a frame means
-//! (that is [`super::incoming`]). Frames are put together while a write is in flight; an idle writer writes at once. One
-//! that has written just now lets the tasks that can run have a turn, until as many frames wait as [`super::write_batching`] says;
-//! it never waits for a timer. Bounds: about [`crate::limits::WRITE_COALESCE`] bytes put together, large payloads are
-//! written without a copy.
+//! An idle writer writes immediately. A busy writer first yields to runnable tasks so that frames
+//! coalesce (see [`super::write_batching`]), but never waits on a timer.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
@@ -21,155 +18,155 @@ use tokio::time::Instant;
 use tokio::time::MissedTickBehavior;
 use tokio::time::interval;
 
-use super::mux::Ended;
+use super::mux::LinkExit;
 use super::mux::Mux;
-use super::write_queue::Batch;
-use super::write_batching::Pace;
-use super::timeouts::Timings;
+use super::write_queue::WriteBatch;
+use super::write_batching::WriteBatcher;
+use super::timeouts::LinkTimeouts;
 use crate::security::Connection;
-use crate::transport::wire::Closing;
+use crate::transport::wire::CloseReason;
 use crate::transport::wire::Decoder;
 use crate::transport::wire::Frame;
 
-/// A peer that is heard, and takes what was queued before the goodbye slowly, gets this many times the longest silence.
-const GOODBYE_PATIENCE: u32 = 6;
+/// Number of keepalive timeouts that a slow but responsive peer gets to drain a closing link.
+const CLOSE_TIMEOUT_FACTOR: u32 = 6;
 
-/// Parts of a batch that are written with one call.
-const SLICES: usize = 32;
+const MAX_IO_SLICES: usize = 32;
 
-/// What a user reads about a process that ended without a goodbye.
-const CUT: &str = "the other side closed the connection";
+/// Error message for a peer that disconnected without `Goodbye`.
+const PEER_CLOSED_MESSAGE: &str = "connection closed by peer";
 
-/// Reads until the other side ends, breaks, or breaks the rules.
-pub(super) async fn read(mux: Arc<Mux>, mut from: ReadHalf<Connection>, mut decoder: Decoder) -> Ended {
+/// Reads frames until the peer closes, the connection fails or a protocol error occurs.
+pub(super) async fn read_loop(mux: Arc<Mux>, mut reader: ReadHalf<Connection>, mut decoder: Decoder) -> LinkExit {
     loop {
-        match mux.take_all(&mut decoder) {
+        match mux.process_frames(&mut decoder) {
             Ok(None) => {}
-            Ok(Some(why)) => return goodbye(&why),
-            Err(misuse) => return broken(misuse.to_string()),
+            Ok(Some(reason)) => return graceful_exit(&reason),
+            Err(error) => return error_exit(error.to_string()),
         }
-        match from.read_buf(decoder.buffer()).await {
-            Ok(0) => return broken(CUT.to_owned()),
-            Ok(_) => mux.heard(),
-            Err(error) => return failed("read", &error),
+        match reader.read_buf(decoder.buffer()).await {
+            Ok(0) => return error_exit(PEER_CLOSED_MESSAGE.to_owned()),
+            Ok(_) => mux.record_received(),
+            Err(error) => return io_error_exit("read", &error),
         }
     }
 }
 
-fn goodbye(why: &Closing) -> Ended {
-    Ended { reason: format!("closed by the other side: {why:?}").into(), orderly: true }
+fn graceful_exit(reason: &CloseReason) -> LinkExit {
+    LinkExit { reason: format!("closed by peer: {reason:?}").into(), graceful: true }
 }
 
-fn broken(reason: String) -> Ended {
-    Ended { reason: reason.into(), orderly: false }
+fn error_exit(reason: String) -> LinkExit {
+    LinkExit { reason: reason.into(), graceful: false }
 }
 
-/// A process that was killed says no TLS farewell, or its kernel answers with a reset: it is gone, and the words of
-/// system and library for that help no user.
-fn failed(what: &str, error: &std::io::Error) -> Ended {
+/// Maps the various errors caused by a killed peer, such as a reset or a missing TLS
+/// `close_notify`, to one message.
+fn io_error_exit(operation: &str, error: &std::io::Error) -> LinkExit {
     match error.kind() {
         ErrorKind::UnexpectedEof
         | ErrorKind::ConnectionReset
         | ErrorKind::ConnectionAborted
         | ErrorKind::BrokenPipe
-        | ErrorKind::NotConnected => broken(CUT.to_owned()),
-        _ => broken(format!("{what}: {error}")),
+        | ErrorKind::NotConnected => error_exit(PEER_CLOSED_MESSAGE.to_owned()),
+        _ => error_exit(format!("{operation}: {error}")),
     }
 }
 
-/// Writes what is queued until a goodbye was written or the connection breaks.
-pub(super) async fn write(mux: Arc<Mux>, mut to: WriteHalf<Connection>) -> Ended {
-    let (mut batch, mut pace) = (Batch::default(), Pace::new(std::time::Instant::now()));
+/// Writes queued frames until `Goodbye` is sent or the connection fails.
+pub(super) async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>) -> LinkExit {
+    let (mut batch, mut batcher) = (WriteBatch::default(), WriteBatcher::new(std::time::Instant::now()));
     loop {
         let mut waited = false;
         poll_fn(|cx| {
-            let ready = mux.out.poll_ready(cx);
+            let ready = mux.write_queue.poll_ready(cx);
             waited |= ready.is_pending();
             ready
         })
         .await;
-        let together = pace.together(std::time::Instant::now());
-        if waited && together > 1 {
-            gather(&mux, together).await;
+        let batch_size = batcher.batch_size(std::time::Instant::now());
+        if waited && batch_size > 1 {
+            wait_for_batch(&mux, batch_size).await;
         }
-        mux.out.take(&mut batch);
-        let written = write_batch(&mut to, &batch).await;
+        mux.write_queue.fill_batch(&mut batch);
+        let written = write_batch(&mut writer, &batch).await;
         if let Err(error) = written {
-            return failed("write", &error);
+            return io_error_exit("write", &error);
         }
-        mux.written(&mut batch);
-        pace.wrote(std::time::Instant::now(), batch.frames);
-        if batch.last {
-            return match to.shutdown().await {
-                Ok(()) => Ended { reason: "said goodbye".into(), orderly: true },
-                Err(error) => failed("write", &error),
+        mux.on_written(&mut batch);
+        batcher.record_write(std::time::Instant::now(), batch.frames);
+        if batch.is_final {
+            return match writer.shutdown().await {
+                Ok(()) => LinkExit { reason: "closed locally".into(), graceful: true },
+                Err(error) => io_error_exit("write", &error),
             };
         }
     }
 }
 
-/// Lets the tasks that can run now queue more, until so many frames wait.
-async fn gather(mux: &Mux, frames: usize) {
+/// Yields so that runnable tasks can queue up to `frames` frames.
+async fn wait_for_batch(mux: &Mux, frames: usize) {
     poll_fn(|cx| {
-        mux.out.gather(frames, cx);
+        mux.write_queue.set_wake_threshold(frames, cx);
         Poll::Ready(())
     })
     .await;
-    // Goes on after all of them have had a turn, or when the one that makes them enough wakes it.
+    // Resumes after all runnable tasks have run, or earlier if the batch fills.
     tokio::task::yield_now().await;
 }
 
-async fn write_batch(to: &mut WriteHalf<Connection>, batch: &Batch) -> std::io::Result<()> {
-    let mut at = 0;
-    while at < batch.len() {
-        let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(SLICES);
-        batch.slices(at, &mut slices);
-        let written = to.write_vectored(&slices).await?;
+async fn write_batch(writer: &mut WriteHalf<Connection>, batch: &WriteBatch) -> std::io::Result<()> {
+    let mut offset = 0;
+    while offset < batch.len() {
+        let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(MAX_IO_SLICES);
+        batch.slices(offset, &mut slices);
+        let written = writer.write_vectored(&slices).await?;
         if written == 0 {
             return Err(ErrorKind::WriteZero.into());
         }
-        at += written;
+        offset += written;
     }
-    to.flush().await
+    writer.flush().await
 }
 
-/// Pings a silent link that has streams, ends it when nothing answers, and closes one without streams.
+/// Pings a quiet link that has streams, fails the link if the peer is unresponsive, and closes it
+/// when idle.
 ///
-/// The side that dialled closes it: its own opens cannot cross its goodbye. The other side does so only when that has
-/// not happened for as long again.
-pub(super) async fn watch(mux: Arc<Mux>, timings: Timings) -> Ended {
-    let idle_max = if mux.dialled { timings.link_idle } else { timings.link_idle.saturating_mul(2) };
-    let mut ticks = interval(timings.ping_every.min(timings.link_idle).max(Duration::from_millis(1)));
+/// The dialer closes an idle link first, because its own opens cannot race with its `Goodbye`. The
+/// acceptor waits twice as long.
+pub(super) async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
+    let idle_timeout = if mux.is_dialer { timeouts.idle_timeout } else { timeouts.idle_timeout.saturating_mul(2) };
+    let mut ticks = interval(timeouts.ping_interval.min(timeouts.idle_timeout).max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut asked, mut leaving): (Option<Instant>, Option<Instant>) = (None, None);
-    for number in 0.. {
+    let (mut first_ping_at, mut closing_since): (Option<Instant>, Option<Instant>) = (None, None);
+    for sequence in 0.. {
         ticks.tick().await;
         if mux.is_poisoned() {
-            return broken("a panic poisoned the link state".to_owned());
+            return error_exit("a panic poisoned the link state".to_owned());
         }
-        if mux.ended().is_some() {
-            // The writer ends the link once the goodbye is written. A frozen peer takes none.
-            let since = leaving.get_or_insert_with(Instant::now).elapsed();
-            let silent = since.min(mux.silence()) >= timings.silence_max;
-            if silent || since >= timings.silence_max.saturating_mul(GOODBYE_PATIENCE) {
-                return broken(format!("the other side took no goodbye within {since:?}"));
+        if mux.exit_status().is_some() {
+            // The writer exits after sending `Goodbye`, but a frozen peer can block that write.
+            let since = closing_since.get_or_insert_with(Instant::now).elapsed();
+            let silent = since.min(mux.time_since_received()) >= timeouts.keepalive_timeout;
+            if silent || since >= timeouts.keepalive_timeout.saturating_mul(CLOSE_TIMEOUT_FACTOR) {
+                return error_exit(format!("graceful close timed out after {since:?}"));
             }
             continue;
         }
-        let (streams, empty_for) = mux.load();
-        if streams == 0 && empty_for >= idle_max {
-            mux.close(Closing::Idle);
+        let (streams, idle_for) = mux.activity();
+        if streams == 0 && idle_for >= idle_timeout {
+            mux.close(CloseReason::Idle);
         }
-        if streams == 0 || mux.silence() < timings.ping_every {
-            asked = None;
+        if streams == 0 || mux.time_since_received() < timeouts.ping_interval {
+            first_ping_at = None;
             continue;
         }
-        mux.out.control(&Frame::Ping(number));
-        let since = *asked.get_or_insert_with(Instant::now);
-        // The silence began one period before the first ping.
-        if since.elapsed() + timings.ping_every >= timings.silence_max {
-            return broken(format!("nothing heard for {:?}", timings.silence_max));
+        mux.write_queue.push_control(&Frame::Ping(sequence));
+        let since = *first_ping_at.get_or_insert_with(Instant::now);
+        // The link was already quiet for one interval before the first ping.
+        if since.elapsed() + timeouts.ping_interval >= timeouts.keepalive_timeout {
+            return error_exit(format!("keepalive timed out after {:?}", timeouts.keepalive_timeout));
         }
     }
-    broken("the watch ended".to_owned())
+    error_exit("keepalive loop exited".to_owned())
 }

@@ -1,7 +1,7 @@
-//! All of links put together: what [`crate::mesh`] starts and opens streams through.
+//! Entry point of the link transport.
 //!
-//! Builds the actors `links` (supervisor of the Link actors), `dialler` (the registry) and `listener`. Never
-//! knows what a stream is for.
+//! Starts the `links` supervisor, the connection pool (`dialler`) and the `listener`, and opens
+//! streams to remote nodes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,184 +14,185 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-use super::handshake::answer;
-use super::pool::Dialled;
-use super::pool::Links;
-use super::pool::LinksArgs;
-use super::pool::LinksMsg;
-use super::pool::Reach;
-use super::pool::Registry;
+use super::handshake::server_handshake;
+use super::pool::DialResult;
+use super::pool::LinkPool;
+use super::pool::LinkPoolArgs;
+use super::pool::LinkPoolMsg;
+use super::pool::ReachabilityCallback;
+use super::pool::LinkRegistry;
 use super::listener::Listener;
 use super::listener::ListenerArgs;
 use super::mux::Mux;
 use super::mux::OpenError;
-use super::timeouts::Timings;
+use super::timeouts::LinkTimeouts;
 use crate::record::Snapshot;
 use crate::security::Alpn;
 use crate::security::Connection;
-use crate::security::Tls;
+use crate::security::ClusterTls;
 use crate::supervision::Handle;
-use crate::supervision::Policy;
+use crate::supervision::RestartPolicy;
 use crate::supervision::Restart;
-use crate::supervision::SuperviseError;
+use crate::supervision::SupervisorError;
 use crate::supervision::SupervisorHandle;
-use crate::supervision::Tasks;
+use crate::supervision::TaskSpawner;
 use crate::supervision::child;
 use crate::transport::stream::Endpoints;
-use crate::transport::stream::Opened;
+use crate::transport::stream::OpenedStream;
 use crate::error::StreamError;
-use crate::transport::wire::Closing;
+use crate::transport::wire::CloseReason;
 use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHead;
-use crate::transport::wire::Party;
+use crate::transport::wire::OpenHeader;
+use crate::transport::wire::PeerKind;
 
-/// Takes connections that asked for actor sessions.
+/// Receives connections that negotiated the control session ALPN protocol.
 pub(crate) type SessionSink = Arc<dyn Fn(Connection, SocketAddr) + Send + Sync>;
 
-/// What the layer needs of its node.
-pub(crate) struct LinkSetup {
+pub(crate) struct LinkLayerArgs {
     pub(crate) hello: Hello,
-    pub(crate) tls: Tls,
-    pub(crate) timings: Timings,
+    pub(crate) tls: ClusterTls,
+    pub(crate) timeouts: LinkTimeouts,
     pub(crate) endpoints: Endpoints,
-    pub(crate) handlers: Tasks,
+    pub(crate) handlers: TaskSpawner,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub(crate) reach: Reach,
+    pub(crate) on_reachability: ReachabilityCallback,
     pub(crate) sessions: SessionSink,
 }
 
-/// The way to streams on other nodes. Cheap to clone.
+/// Opens streams to remote nodes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LinkLayer {
-    registry: Registry,
-    handle: Handle<LinksMsg>,
-    routes: Routes,
-    tls: Tls,
+    registry: LinkRegistry,
+    handle: Handle<LinkPoolMsg>,
+    dispatcher: ConnectionDispatcher,
+    tls: ClusterTls,
 }
 
 impl LinkLayer {
-    /// Starts links and dialler under `root`. Nothing is accepted before [`Self::listen`].
-    pub(crate) async fn start(root: &SupervisorHandle, setup: LinkSetup) -> Result<Self, SuperviseError> {
-        let parent = root.child_supervisor("links", Policy::default()).await?;
-        let (registry, handle) = (Registry::default(), Handle::new());
-        let LinkSetup { hello, tls, timings, endpoints, handlers, snapshots, reach, sessions } = setup;
-        let routes = Routes {
+    /// Starts the link supervisor and the pool. Connections are accepted only after
+    /// [`Self::listen`].
+    pub(crate) async fn start(root: &SupervisorHandle, layer_args: LinkLayerArgs) -> Result<Self, SupervisorError> {
+        let parent = root.child_supervisor("links", RestartPolicy::default()).await?;
+        let (registry, handle) = (LinkRegistry::default(), Handle::new());
+        let LinkLayerArgs { hello, tls, timeouts, endpoints, handlers, snapshots, on_reachability, sessions } = layer_args;
+        let dispatcher = ConnectionDispatcher {
             tls: tls.clone(),
             hello: hello.clone(),
             snapshots: snapshots.clone(),
-            links: handle.clone(),
+            pool: handle.clone(),
             sessions,
         };
-        let args = LinksArgs {
+        let args = LinkPoolArgs {
             hello,
             tls: tls.clone(),
-            timings,
+            timeouts,
             endpoints,
             handlers,
             snapshots,
-            reach,
+            on_reachability,
             registry: registry.clone(),
             parent,
             handle: handle.clone(),
         };
-        root.add(child("dialler", "dialler", Restart::Permanent, &handle, move || (Links, args.clone()))).await?;
-        Ok(Self { registry, handle, routes, tls })
+        root.add(child("dialler", "dialler", Restart::Permanent, &handle, move || (LinkPool, args.clone()))).await?;
+        Ok(Self { registry, handle, dispatcher, tls })
     }
 
     #[cfg(test)]
-    pub(super) fn registry(&self) -> &Registry {
+    pub(super) fn registry(&self) -> &LinkRegistry {
         &self.registry
     }
 
     /// Starts to accept connections.
-    pub(crate) async fn listen(&self, root: &SupervisorHandle, socket: Arc<TcpListener>) -> Result<(), SuperviseError> {
-        let args = ListenerArgs { socket, tls: self.tls.clone(), routes: self.routes.clone() };
+    pub(crate) async fn listen(&self, root: &SupervisorHandle, socket: Arc<TcpListener>) -> Result<(), SupervisorError> {
+        let args = ListenerArgs { socket, tls: self.tls.clone(), dispatcher: self.dispatcher.clone() };
         let spec = child("listener", "listener", Restart::Permanent, &Handle::new(), move || (Listener, args.clone()));
         root.add(spec).await
     }
 
-    /// Opens a stream on the link to a node in one life, dialling if there is none.
+    /// Opens a stream to a node incarnation, dialing if necessary.
     pub(crate) async fn open(
         &self,
         node: &NodeId,
         incarnation: Incarnation,
-        head: OpenHead,
+        header: OpenHeader,
         body: Bytes,
-    ) -> Result<Opened, StreamError> {
-        for last_try in [false, true] {
-            let mux = self.link(node, incarnation, head.context.answer_within()).await?;
-            match mux.open(head.clone(), body.clone()).await {
+    ) -> Result<OpenedStream, StreamError> {
+        for last_attempt in [false, true] {
+            let mux = self.get_or_dial(node, incarnation, header.context.open_timeout()).await?;
+            match mux.open(header.clone(), body.clone()).await {
                 Ok(opened) => return Ok(opened),
                 Err(OpenError::Stream(error)) => return Err(error),
-                // Closed as idle or as a duplicate in this very moment, before it took the open.
-                Err(OpenError::Closed) if last_try => break,
+                // The open raced with an idle or duplicate close and is safe to retry.
+                Err(OpenError::Closed) if last_attempt => break,
                 Err(OpenError::Closed) => {}
             }
         }
-        Err(StreamError::Broken("two links in a row were closed".to_owned()))
+        Err(StreamError::Broken("link closed twice while opening the stream".to_owned()))
     }
 
-    /// Whether a node answers over the link that leads to it, within `limit`; `None`: there is none.
-    pub(crate) async fn answers(&self, node: &NodeId, incarnation: Incarnation, limit: Duration) -> Option<bool> {
-        self.registry.get(node, incarnation)?.answers(limit).await
+    /// Returns whether the node responds over an existing link within `timeout`, or `None` if there
+    /// is no link.
+    pub(crate) async fn probe(&self, node: &NodeId, incarnation: Incarnation, timeout: Duration) -> Option<bool> {
+        self.registry.get(node, incarnation)?.probe(timeout).await
     }
 
-    async fn link(&self, node: &NodeId, incarnation: Incarnation, limit: Duration) -> Dialled {
+    async fn get_or_dial(&self, node: &NodeId, incarnation: Incarnation, timeout: Duration) -> DialResult {
         if let Some(mux) = self.registry.get(node, incarnation) {
             return Ok(mux);
         }
-        let (waiter, dialled) = oneshot::channel();
+        let (waiter, dial_result) = oneshot::channel();
         let unavailable = |reason: String| StreamError::Connect { node: node.clone(), reason };
         self.handle
-            .cast(LinksMsg::Need(node.clone(), incarnation, waiter))
+            .cast(LinkPoolMsg::Acquire(node.clone(), incarnation, waiter))
             .map_err(|error| unavailable(error.to_string()))?;
-        match tokio::time::timeout(limit, dialled).await {
-            Ok(Ok(answer)) => answer.and_then(|mux| right_life(mux, incarnation)),
-            Ok(Err(_)) => Err(unavailable("the dialler is being restarted".to_owned())),
+        match tokio::time::timeout(timeout, dial_result).await {
+            Ok(Ok(result)) => result.and_then(|mux| check_incarnation(mux, incarnation)),
+            Ok(Err(_)) => Err(unavailable("link pool is restarting".to_owned())),
             Err(_) => Err(StreamError::Deadline),
         }
     }
 }
 
-fn right_life(mux: Arc<Mux>, wanted: Incarnation) -> Dialled {
-    if mux.incarnation == wanted {
+fn check_incarnation(mux: Arc<Mux>, requested: Incarnation) -> DialResult {
+    if mux.incarnation == requested {
         return Ok(mux);
     }
-    Err(StreamError::Stale { node: mux.peer.clone(), wanted, current: mux.incarnation })
+    Err(StreamError::Stale { node: mux.peer.clone(), requested, current: mux.incarnation })
 }
 
-/// Where an accepted connection goes.
+/// Dispatches accepted connections by ALPN protocol.
 #[derive(Clone)]
-pub(crate) struct Routes {
-    tls: Tls,
+pub(crate) struct ConnectionDispatcher {
+    tls: ClusterTls,
     hello: Hello,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    links: Handle<LinksMsg>,
+    pool: Handle<LinkPoolMsg>,
     sessions: SessionSink,
 }
 
-impl Routes {
-    pub(super) async fn take(&self, connection: Connection, alpn: Alpn, from: SocketAddr) {
+impl ConnectionDispatcher {
+    pub(super) async fn dispatch(&self, connection: Connection, alpn: Alpn, from: SocketAddr) {
         if alpn == Alpn::Session {
             (self.sessions)(connection, from);
             return;
         }
-        match answer(connection, &self.tls, &self.hello, |peer| self.admit(peer)).await {
+        match server_handshake(connection, &self.tls, &self.hello, |peer| self.admit(peer)).await {
             Ok(established) => {
-                if let Err(error) = self.links.cast(LinksMsg::Accepted(Box::new(established))) {
+                if let Err(error) = self.pool.cast(LinkPoolMsg::Accepted(Box::new(established))) {
                     tracing::debug!(%from, %error, "accepted link dropped");
                 }
             }
-            Err(error) => tracing::debug!(%from, %error, "link refused"),
+            Err(error) => tracing::debug!(%from, %error, "inbound link handshake failed"),
         }
     }
 
-    /// A node in an earlier life than the one the directory knows is a ghost.
-    fn admit(&self, peer: &Hello) -> Result<(), Closing> {
+    /// Rejects a peer whose incarnation is older than the one in the directory.
+    fn admit(&self, peer: &Hello) -> Result<(), CloseReason> {
         let snapshot = self.snapshots.borrow();
         match snapshot.node(&peer.node) {
-            Some(view) if peer.party == Party::Node && view.record.incarnation > peer.incarnation => {
-                Err(Closing::Stale { current: view.record.incarnation })
+            Some(view) if peer.party == PeerKind::Node && view.record.incarnation > peer.incarnation => {
+                Err(CloseReason::Stale { current: view.record.incarnation })
             }
             _ => Ok(()),
         }

@@ -1,10 +1,8 @@
-//! The Listener actor: takes connections from the node's one TCP port through TLS and hands them on.
+//! The Listener actor accepts TCP connections, performs the TLS handshake and dispatches them by
+//! ALPN protocol.
 //!
-//! Parent: the root; no children; the accept loop and each handshake run in a task set of its own. Called by
-//! nobody. Calls the link layer or the sessions, by the protocol that the handshake settled on.
-//! Bounds: [`limits::HANDSHAKES_MAX`] handshakes at a time, each within [`limits::HANDSHAKE_TIME_MAX`]; when there are
-//! that many, the oldest one makes way once it is older than [`limits::HANDSHAKE_GRACE`]. If it dies: unfinished handshakes are cut; the socket itself outlives it,
-//! so its successor goes on accepting; established links and sessions never notice.
+//! At most [`limits::MAX_HANDSHAKES`] handshakes run concurrently. A restart aborts pending
+//! handshakes but keeps the socket and all established connections.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -20,25 +18,23 @@ use tokio::task::AbortHandle;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::layer::Routes;
-use crate::security::Tls;
+use super::layer::ConnectionDispatcher;
+use crate::security::ClusterTls;
 use crate::supervision::FailureSignal;
 use crate::limits;
 
-/// A pause after the kernel refused an accept (no file descriptors left, say).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Delay after an accept error, such as file descriptor exhaustion.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// It has no messages; its tasks do the work.
 pub(crate) struct ListenerMsg;
 
 impl ractor::Message for ListenerMsg {}
 
-/// What it is started with, and keeps over restarts.
 #[derive(Clone)]
 pub(crate) struct ListenerArgs {
     pub(crate) socket: Arc<TcpListener>,
-    pub(crate) tls: Tls,
-    pub(crate) routes: Routes,
+    pub(crate) tls: ClusterTls,
+    pub(crate) dispatcher: ConnectionDispatcher,
 }
 
 pub(crate) struct Listener;
@@ -54,48 +50,47 @@ impl Actor for Listener {
         args: ListenerArgs,
     ) -> Result<JoinSet<()>, ActorProcessingErr> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(FailureSignal::new(&myself).monitor(accept(args)));
+        tasks.spawn(FailureSignal::new(&myself).monitor(accept_loop(args)));
         Ok(tasks)
     }
 }
 
-async fn accept(args: ListenerArgs) {
-    let mut handshakes = Handshakes::default();
+async fn accept_loop(args: ListenerArgs) {
+    let mut handshakes = PendingHandshakes::default();
     loop {
-        handshakes.make_room().await;
+        handshakes.wait_for_capacity().await;
         match args.socket.accept().await {
-            Ok((stream, from)) => handshakes.begin(handshake(args.clone(), stream, from)),
+            Ok((stream, from)) => handshakes.spawn(handshake(args.clone(), stream, from)),
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(%error, "failed to accept connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-/// What is under way. Owned by the accept loop's task, so all of it ends with the actor.
 #[derive(Default)]
-struct Handshakes {
+struct PendingHandshakes {
     tasks: JoinSet<()>,
-    /// The oldest first; those that have ended are among them until the next look.
-    begun: VecDeque<(Instant, AbortHandle)>,
+    /// Ordered oldest first. Finished tasks are removed lazily.
+    started: VecDeque<(Instant, AbortHandle)>,
 }
 
-impl Handshakes {
-    /// Waits until there is room. Who says nothing makes way for who comes later: an honest handshake takes
-    /// milliseconds, so the one that has been silent for longest is given up.
-    async fn make_room(&mut self) {
+impl PendingHandshakes {
+    /// Waits for a free slot, evicting the oldest handshake after [`limits::HANDSHAKE_GRACE`].
+    /// Legitimate handshakes take milliseconds, so stalled connections cannot lock out peers.
+    async fn wait_for_capacity(&mut self) {
         loop {
             while self.tasks.try_join_next().is_some() {}
-            self.begun.retain(|(_, task)| !task.is_finished());
-            if self.tasks.len() < limits::HANDSHAKES_MAX {
+            self.started.retain(|(_, task)| !task.is_finished());
+            if self.tasks.len() < limits::MAX_HANDSHAKES {
                 return;
             }
-            let Some((since, oldest)) = self.begun.front() else { return };
+            let Some((since, oldest)) = self.started.front() else { return };
             tokio::select! {
                 _ended = self.tasks.join_next() => {}
                 () = tokio::time::sleep_until(*since + limits::HANDSHAKE_GRACE) => {
-                    tracing::debug!("a silent connection makes way for a new one");
+                    tracing::debug!("evicting stalled handshake");
                     oldest.abort();
                     self.tasks.join_next().await;
                 }
@@ -103,15 +98,15 @@ impl Handshakes {
         }
     }
 
-    fn begin(&mut self, handshake: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(&mut self, handshake: impl Future<Output = ()> + Send + 'static) {
         let task = self.tasks.spawn(handshake);
-        self.begun.push_back((Instant::now(), task));
+        self.started.push_back((Instant::now(), task));
     }
 }
 
 async fn handshake(args: ListenerArgs, stream: TcpStream, from: SocketAddr) {
     match args.tls.accept(stream).await {
-        Ok((connection, alpn)) => args.routes.take(connection, alpn, from).await,
-        Err(error) => tracing::debug!(%from, %error, "connection refused"),
+        Ok((connection, alpn)) => args.dispatcher.dispatch(connection, alpn, from).await,
+        Err(error) => tracing::debug!(%from, %error, "inbound TLS handshake failed"),
     }
 }

@@ -1,10 +1,8 @@
-//! Links: one TLS connection to each node in use, carrying all streams between the two.
+//! Links: one on-demand TLS connection per peer, multiplexing all streams between two nodes.
 //!
-//! Reading order: `handshake` (who is there, which version), `mux` (the streams of one link), `table` (where each is),
-//! `incoming` (what the other side's frames do to them), `halves` (how a
-//! stream's two halves reach it), `outgoing` (what waits for the writer), `io` (bytes in and out), `actor` (owns one connection), `links` (which link
-//! leads to which node, dialling), `listener` (what comes in), `layer` (all of it put together), `client`
-//! (a tool's way in).
+//! `layer` is the entry point. `pool` dials and `listener` accepts connections, which pass through
+//! `handshake` and are then owned by an `actor`. `mux` implements the stream protocol, and `io`
+//! moves bytes between the socket and the multiplexer.
 
 pub(crate) mod timeouts;
 mod actor;
@@ -28,4 +26,4 @@ pub use control_client::ClientError;
 pub use control_client::ControlClient;
 pub use control_client::ControlEndpoint;
 pub(crate) use layer::LinkLayer;
-pub(crate) use layer::LinkSetup;
+pub(crate) use layer::LinkLayerArgs;

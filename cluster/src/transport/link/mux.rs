@@ -1,15 +1,12 @@
-//! The streams of one link: opened, answered, fed, and all ended at once when the link ends.
+//! Stream multiplexer for one link.
 //!
-//! Shared by the link's reader and writer, by openers, and by the halves of its streams. Never waits (but for room,
-//! when it opens) and never touches the socket: frames come in through [`super::incoming`] and leave through
-//! [`super::write_queue`]. Bounds, all of a link together [`limits::LINK_BYTES_MAX`]: at most
-//! [`limits::STREAMS_PER_LINK_MAX`] streams; payloads that wait for the writer are reserved in `room`
-//! ([`limits::LINK_QUEUE_BYTES`]), answers are below [`limits::LINK_CONTROL_BYTES`]; unread frames are below a window a
-//! stream and [`limits::LINK_UNREAD_BYTES`] in all.
+//! The multiplexer is I/O-free: [`super::io`] feeds it inbound frames and drains its
+//! [`super::write_queue`]. Data and credit frames dominate the traffic and are processed in batches
+//! under one lock acquisition.
 //!
-//! Called by the reader with all that has arrived, in order. Data and credits, which nearly all frames are, are taken
-//! many at a time under one lock. Never waits; nothing that a peer sends makes a queue grow past its bound: that is a
-//! [`Violation`], and ends the link.
+//! Memory is bounded by [`limits::MAX_LINK_BYTES`], which covers the stream table, queued payloads,
+//! control frames and unread data. A peer that exceeds its window or overflows the control queue
+//! causes a [`ProtocolViolation`], which closes the link.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -27,561 +24,554 @@ use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-use super::write_queue::Batch;
-use super::write_queue::Outgoing;
-use super::stream_table::Asking;
+use super::write_queue::WriteBatch;
+use super::write_queue::WriteQueue;
+use super::stream_table::PendingOpen;
 use super::stream_table::Deadline;
-use super::stream_table::Entry;
-use super::stream_table::Stage;
-use super::stream_table::Table;
-use crate::supervision::Tasks;
+use super::stream_table::StreamEntry;
+use super::stream_table::StreamState;
+use super::stream_table::StreamTable;
+use crate::supervision::TaskSpawner;
 use crate::transport::stream::Endpoints;
-use crate::error::Fault;
-use crate::error::FaultKind;
-use crate::transport::stream::Opened;
+use crate::error::RpcError;
+use crate::error::RpcErrorKind;
+use crate::transport::stream::OpenedStream;
 use crate::error::StreamError;
-use crate::transport::stream::receive_queue::Last;
-use crate::transport::stream::window::Window;
-use crate::transport::wire::Closing;
-use crate::transport::wire::FailWhy;
+use crate::transport::stream::receive_queue::StreamEnd;
+use crate::transport::stream::window::FlowWindow;
+use crate::transport::wire::CloseReason;
+use crate::transport::wire::FailReason;
 use crate::transport::wire::Frame;
 use crate::transport::wire::Hello;
-use crate::transport::wire::OpenHead;
+use crate::transport::wire::OpenHeader;
 use crate::transport::wire::StreamId;
 use crate::limits;
-use super::stream_table::Violation;
+use super::stream_table::ProtocolViolation;
 use super::stream_adapter;
 use crate::transport::stream::Acceptor;
 use crate::transport::stream::Context;
-use crate::transport::stream::Incoming;
+use crate::transport::stream::IncomingStream;
 use crate::transport::stream::StreamRx;
 use crate::transport::stream::StreamTx;
 use crate::transport::wire::Decoder;
 use crate::transport::wire::WireError;
 
-/// Why a link is over.
+/// Describes why a link terminated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct LinkExit {
     pub(crate) reason: Arc<str>,
-    /// It was closed in good order; a stream that was not answered may be opened on another link.
-    pub(crate) orderly: bool,
+    /// After a graceful close, pending opens can be retried on another link.
+    pub(crate) graceful: bool,
 }
 
-/// Why an open came to nothing.
 #[derive(Debug)]
 pub(crate) enum OpenError {
     Stream(StreamError),
-    /// The link was closed in good order before it took the open: try another link.
+    /// The link closed gracefully before handling the open. Retry on another link.
     Closed,
 }
 
-/// One link, seen by everybody but the tasks that move its bytes.
+/// Link state shared by the I/O tasks and all streams.
 pub(crate) struct Mux {
-    /// Unique in this process; later links have higher numbers.
-    pub(crate) number: u64,
+    /// Monotonically increasing within the process.
+    pub(crate) id: u64,
     pub(crate) peer: NodeId,
     pub(crate) incarnation: Incarnation,
-    pub(crate) dialled: bool,
-    pub(super) payload_max: usize,
-    /// What the other side's readers take.
-    pub(super) window: Window,
-    /// Payload bytes that may still be queued.
-    pub(super) room: Semaphore,
-    pub(super) out: Outgoing,
-    table: Mutex<Table>,
-    over: watch::Sender<Option<Ended>>,
-    born: Instant,
-    heard_ms: AtomicU64,
+    pub(crate) is_dialer: bool,
+    pub(super) max_payload: usize,
+    /// The peer's receive window.
+    pub(super) window: FlowWindow,
+    /// Free payload bytes in the write queue.
+    pub(super) write_capacity: Semaphore,
+    pub(super) write_queue: WriteQueue,
+    table: Mutex<StreamTable>,
+    exit_tx: watch::Sender<Option<LinkExit>>,
+    created_at: Instant,
+    last_received_ms: AtomicU64,
     endpoints: Endpoints,
-    handlers: Tasks,
+    handlers: TaskSpawner,
 }
 
 impl std::fmt::Debug for Mux {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Mux({} {} #{})", self.peer, self.incarnation, self.number)
+        write!(f, "Mux({} {} #{})", self.peer, self.incarnation, self.id)
     }
 }
 
-/// Frames that are taken under one lock before others may have it.
-const RUN: usize = 256;
+const MAX_FRAMES_PER_LOCK: usize = 256;
 
-/// Why a link ends because of what its other side sent.
+/// Invalid input from the peer. Fatal to the link.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Misuse {
+pub(crate) enum ProtocolError {
     #[error(transparent)]
     Wire(#[from] WireError),
     #[error(transparent)]
-    Violation(#[from] Violation),
+    Violation(#[from] ProtocolViolation),
 }
 
 impl Mux {
-    pub(crate) fn new(peer: &Hello, dialled: bool, endpoints: Endpoints, handlers: Tasks) -> Arc<Self> {
-        static NUMBERS: AtomicU64 = AtomicU64::new(1);
+    pub(crate) fn new(peer: &Hello, is_dialer: bool, endpoints: Endpoints, handlers: TaskSpawner) -> Arc<Self> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let now = Instant::now();
         Arc::new(Self {
-            number: NUMBERS.fetch_add(1, Ordering::Relaxed),
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             peer: peer.node.clone(),
             incarnation: peer.incarnation,
-            dialled,
-            payload_max: limits::FRAME_PAYLOAD_MAX.min(peer.payload_max as usize),
-            window: Window::new(peer.window, peer.window_bytes),
-            room: Semaphore::new(limits::LINK_QUEUE_BYTES),
-            out: Outgoing::new(),
-            table: Mutex::new(Table::new(if dialled { 1 } else { 2 }, now)),
-            over: watch::channel(None).0,
-            born: now,
-            heard_ms: AtomicU64::new(0),
+            is_dialer,
+            max_payload: limits::MAX_FRAME_PAYLOAD.min(peer.max_payload as usize),
+            window: FlowWindow::new(peer.window, peer.window_bytes),
+            write_capacity: Semaphore::new(limits::LINK_QUEUE_BYTES),
+            write_queue: WriteQueue::new(),
+            table: Mutex::new(StreamTable::new(if is_dialer { 1 } else { 2 }, now)),
+            exit_tx: watch::channel(None).0,
+            created_at: now,
+            last_received_ms: AtomicU64::new(0),
             endpoints,
             handlers,
         })
     }
 
-    /// Opens a stream and waits for its answer.
-    pub(crate) async fn open(self: &Arc<Self>, head: OpenHead, body: Bytes) -> Result<Opened, OpenError> {
-        if body.len() > self.payload_max {
-            let error = StreamError::TooLarge { len: body.len(), limit: self.payload_max };
+    /// Opens a stream and waits for the peer to accept or reject it.
+    pub(crate) async fn open(self: &Arc<Self>, header: OpenHeader, body: Bytes) -> Result<OpenedStream, OpenError> {
+        if body.len() > self.max_payload {
+            let error = StreamError::TooLarge { len: body.len(), limit: self.max_payload };
             return Err(OpenError::Stream(error));
         }
-        let (deadline, limit) = (head.context.deadline(), head.context.answer_within());
-        match tokio::time::timeout(limit, self.ask(head, body, deadline)).await {
-            Ok(answer) => answer,
+        let (deadline, timeout) = (header.context.deadline(), header.context.open_timeout());
+        match tokio::time::timeout(timeout, self.send_open(header, body, deadline)).await {
+            Ok(result) => result,
             Err(_) => Err(OpenError::Stream(StreamError::Deadline)),
         }
     }
 
-    async fn ask(self: &Arc<Self>, head: OpenHead, body: Bytes, deadline: Deadline) -> Result<Opened, OpenError> {
-        let room = u32::try_from(body.len()).unwrap_or(u32::MAX);
-        match self.room.acquire_many(room).await {
-            Ok(reserved) => reserved.forget(),
-            Err(_) => return Err(self.closed()),
+    async fn send_open(self: &Arc<Self>, header: OpenHeader, body: Bytes, deadline: Deadline) -> Result<OpenedStream, OpenError> {
+        let reserved_bytes = u32::try_from(body.len()).unwrap_or(u32::MAX);
+        match self.write_capacity.acquire_many(reserved_bytes).await {
+            Ok(permit) => permit.forget(),
+            Err(_) => return Err(self.closed_error()),
         }
         let (sender, receiver) = oneshot::channel();
-        let asking = Asking { answer: sender, context: head.context.clone(), deadline };
-        let stage = Stage::Asking(Box::new(asking));
-        let stream = match self.insert_asking(stage) {
+        let pending = PendingOpen { response_tx: sender, context: header.context.clone(), deadline };
+        let state = StreamState::PendingOutbound(Box::new(pending));
+        let stream = match self.insert_outbound(state) {
             Ok(stream) => stream,
             Err(error) => {
-                self.room.add_permits(room as usize);
+                self.write_capacity.add_permits(reserved_bytes as usize);
                 return Err(error);
             }
         };
-        // Whoever stops waiting, by dropping this future or by its limit, withdraws the question.
-        let _withdraw = Withdraw(self, stream);
-        if !self.out.try_control(&Frame::Open { stream, head: Box::new(head), body }, room as usize) {
+        // Cancels the open if this future is dropped or times out.
+        let _cancel_guard = CancelOpenGuard(self, stream);
+        if !self.write_queue.try_push_control(&Frame::Open { stream, header: Box::new(header), body }, reserved_bytes as usize) {
             self.remove(stream);
-            self.room.add_permits(room as usize);
-            let fault = Fault::new(FaultKind::Overloaded, "the link has too much to write already");
-            return Err(OpenError::Stream(StreamError::Rejected(fault)));
+            self.write_capacity.add_permits(reserved_bytes as usize);
+            let error = RpcError::new(RpcErrorKind::Overloaded, "link write queue is full");
+            return Err(OpenError::Stream(StreamError::Rejected(error)));
         }
-        receiver.await.unwrap_or_else(|_| Err(self.closed()))
+        receiver.await.unwrap_or_else(|_| Err(self.closed_error()))
     }
 
-    fn insert_asking(&self, stage: Stage) -> Result<StreamId, OpenError> {
+    fn insert_outbound(&self, state: StreamState) -> Result<StreamId, OpenError> {
         let mut table = self.table();
-        if table.ended.is_some() {
+        if table.exit.is_some() {
             drop(table);
-            return Err(self.closed());
+            return Err(self.closed_error());
         }
-        if table.streams.len() >= limits::STREAMS_PER_LINK_MAX {
-            let fault = Fault::new(FaultKind::Overloaded, "too many streams on one link");
-            return Err(OpenError::Stream(StreamError::Rejected(fault)));
+        if table.streams.len() >= limits::MAX_STREAMS_PER_LINK {
+            let error = RpcError::new(RpcErrorKind::Overloaded, "too many streams on one link");
+            return Err(OpenError::Stream(StreamError::Rejected(error)));
         }
-        let stream = table.next;
-        // Ids are never reused: a link that has used them all up takes no more and is replaced.
+        let stream = table.next_id;
+        // IDs are never reused, so a link that exhausts them is drained and replaced.
         let Some(next) = stream.checked_add(2) else {
-            table.retiring.get_or_insert(Closing::Idle);
-            return Err(OpenError::Stream(StreamError::Broken("the link has used all its stream ids".to_owned())));
+            table.pending_close.get_or_insert(CloseReason::Idle);
+            return Err(OpenError::Stream(StreamError::Broken("link has exhausted its stream IDs".to_owned())));
         };
-        table.next = next;
-        table.streams.insert(stream, Entry::new(stage));
+        table.next_id = next;
+        table.streams.insert(stream, StreamEntry::new(state));
         Ok(stream)
     }
 
-    fn closed(&self) -> OpenError {
-        match self.ended() {
-            Some(ended) if !ended.orderly => OpenError::Stream(StreamError::Broken(ended.reason.to_string())),
+    fn closed_error(&self) -> OpenError {
+        match self.exit_status() {
+            Some(exit) if !exit.graceful => OpenError::Stream(StreamError::Broken(exit.reason.to_string())),
             _ => OpenError::Closed,
         }
     }
 
-    /// A reader of this side will read no more.
-    pub(super) fn reader_over(&self, stream: StreamId) {
+    pub(super) fn on_receiver_closed(&self, stream: StreamId) {
         let mut table = self.table();
         if let Some(entry) = table.streams.get_mut(&stream) {
-            entry.inbox = None;
+            entry.queue = None;
         }
-        table.drop_if_over(stream, &self.out);
+        table.remove_if_closed(stream, &self.write_queue);
     }
 
-    /// A sender of this side will send no more.
-    pub(super) fn sender_over(&self, stream: StreamId) {
+    pub(super) fn on_sender_closed(&self, stream: StreamId) {
         let mut table = self.table();
-        let lane = table.streams.get_mut(&stream).and_then(|entry| entry.lane.take());
-        table.drop_if_over(stream, &self.out);
-        drop((table, lane));
+        let credits = table.streams.get_mut(&stream).and_then(|entry| entry.credits.take());
+        table.remove_if_closed(stream, &self.write_queue);
+        drop((table, credits));
     }
 
-    pub(super) fn remove(&self, stream: StreamId) -> Option<Entry> {
+    pub(super) fn remove(&self, stream: StreamId) -> Option<StreamEntry> {
         let mut table = self.table();
         let entry = table.streams.remove(&stream);
-        table.note_empty(&self.out);
+        table.on_stream_removed(&self.write_queue);
         entry
     }
 
-    /// The opener stopped waiting. Nothing to do once it was answered.
-    fn withdraw(&self, stream: StreamId) {
+    /// Cancels a pending open. Does nothing if the peer has already responded.
+    fn cancel_open(&self, stream: StreamId) {
         let mut table = self.table();
-        if !matches!(table.streams.get(&stream), Some(Entry { stage: Stage::Asking(..), .. })) {
+        if !matches!(table.streams.get(&stream), Some(StreamEntry { state: StreamState::PendingOutbound(..), .. })) {
             return;
         }
         let entry = table.streams.remove(&stream);
-        // The accept may be under way: the cancel stops its sender, the failure its reader.
-        self.out.control(&Frame::Cancel { stream });
-        let why = Box::new(FailWhy::Dropped("the opener went away".to_owned()));
-        self.out.control(&Frame::Fail { stream, why });
-        table.note_empty(&self.out);
+        // An accept may be in flight: `Cancel` stops the peer's sender and `Fail` stops its
+        // receiver.
+        self.write_queue.push_control(&Frame::Cancel { stream });
+        let reason = Box::new(FailReason::Dropped("caller canceled the open".to_owned()));
+        self.write_queue.push_control(&Frame::Fail { stream, reason });
+        table.on_stream_removed(&self.write_queue);
         drop((table, entry));
     }
 
-    /// Ends the link for everybody: each stream breaks now, with this reason.
-    pub(crate) fn end(&self, ended: &Ended) {
+    /// Terminates the link and fails all its streams immediately.
+    pub(crate) fn terminate(&self, exit: &LinkExit) {
         let streams = {
             let mut table = self.table();
-            table.ended.get_or_insert_with(|| ended.clone());
+            table.exit.get_or_insert_with(|| exit.clone());
             table.streams.drain().collect::<Vec<_>>()
         };
-        self.room.close();
-        self.out.close();
-        let broken = || StreamError::Broken(ended.reason.to_string());
+        self.write_capacity.close();
+        self.write_queue.close();
+        let broken = || StreamError::Broken(exit.reason.to_string());
         for (_, entry) in streams {
-            if let Stage::Asking(asking) = entry.stage {
-                let error = if ended.orderly { OpenError::Closed } else { OpenError::Stream(broken()) };
-                asking.answer.send(Err(error)).ok();
+            if let StreamState::PendingOutbound(pending) = entry.state {
+                let error = if exit.graceful { OpenError::Closed } else { OpenError::Stream(broken()) };
+                pending.response_tx.send(Err(error)).ok();
             }
-            entry.lane.inspect(|lane| lane.stop(broken()));
-            // Behind the data that has arrived.
-            entry.inbox.inspect(|inbox| inbox.finish(Last::Broken(ended.reason.clone())));
+            entry.credits.inspect(|credits| credits.stop(broken()));
+            // The receiver sees buffered data before the error.
+            entry.queue.inspect(|queue| queue.finish(StreamEnd::Broken(exit.reason.clone())));
         }
-        self.over.send_if_modified(|over| over.is_none() && over.replace(ended.clone()).is_none());
+        self.exit_tx.send_if_modified(|current| current.is_none() && current.replace(exit.clone()).is_none());
     }
 
-    /// Says goodbye and takes no more opens. With `Idle` and `Duplicate` only when there are no streams; then
-    /// a `Duplicate` is closed as soon as the last one has ended.
-    pub(crate) fn close(&self, why: Closing) {
+    /// Sends `Goodbye` and stops accepting opens. If streams are active, `Idle` is ignored and
+    /// `Duplicate` is deferred until they finish.
+    pub(crate) fn close(&self, reason: CloseReason) {
         let mut table = self.table();
-        let patient = matches!(why, Closing::Idle | Closing::Duplicate);
-        if table.ended.is_some() {
+        let wait_for_streams = matches!(reason, CloseReason::Idle | CloseReason::Duplicate);
+        if table.exit.is_some() {
             return;
         }
-        if patient && !table.streams.is_empty() {
-            if why == Closing::Duplicate {
-                table.retiring = Some(why);
+        if wait_for_streams && !table.streams.is_empty() {
+            if reason == CloseReason::Duplicate {
+                table.pending_close = Some(reason);
             }
             return;
         }
-        table.say_goodbye(why, &self.out);
+        table.send_goodbye(reason, &self.write_queue);
     }
 
-    /// Why it is over, if it is.
-    pub(crate) fn ended(&self) -> Option<Ended> {
-        self.table().ended.clone()
+    pub(crate) fn exit_status(&self) -> Option<LinkExit> {
+        self.table().exit.clone()
     }
 
-    /// Whether it takes new streams.
+    /// Returns whether the link accepts new streams.
     pub(crate) fn is_open(&self) -> bool {
         let table = self.table();
-        table.ended.is_none() && table.retiring.is_none()
+        table.exit.is_none() && table.pending_close.is_none()
     }
 
-    /// Streams open now, and since when there have been none.
-    pub(crate) fn load(&self) -> (usize, Duration) {
+    /// Returns the number of open streams and the time since the table last became empty.
+    pub(crate) fn activity(&self) -> (usize, Duration) {
         let table = self.table();
         (table.streams.len(), table.empty_since.elapsed())
     }
 
-    /// Time since it was made.
     pub(crate) fn age(&self) -> Duration {
-        self.born.elapsed()
+        self.created_at.elapsed()
     }
 
-    /// Bytes arrived.
-    pub(crate) fn heard(&self) {
-        let now = u64::try_from(self.born.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.heard_ms.store(now, Ordering::Relaxed);
+    pub(crate) fn record_received(&self) {
+        let now = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.last_received_ms.store(now, Ordering::Relaxed);
     }
 
-    /// Time since bytes arrived last.
-    pub(crate) fn silence(&self) -> Duration {
-        self.born.elapsed().saturating_sub(Duration::from_millis(self.heard_ms.load(Ordering::Relaxed)))
+    pub(crate) fn time_since_received(&self) -> Duration {
+        self.created_at.elapsed().saturating_sub(Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed)))
     }
 
-    /// Asks the other side to show that it is there: whether anything came from it within `limit`. `None`: the link has
-    /// ended.
-    pub(crate) async fn answers(&self, limit: Duration) -> Option<bool> {
-        const LOOK_EVERY: Duration = Duration::from_millis(20);
-        let asked = Instant::now();
-        self.out.control(&Frame::Ping(0));
-        while asked.elapsed() < limit {
-            tokio::time::sleep(LOOK_EVERY).await;
-            if self.ended().is_some() {
+    /// Pings the peer and returns whether any data arrives within `timeout`, or `None` if the link
+    /// terminates.
+    pub(crate) async fn probe(&self, timeout: Duration) -> Option<bool> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(20);
+        let started = Instant::now();
+        self.write_queue.push_control(&Frame::Ping(0));
+        while started.elapsed() < timeout {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.exit_status().is_some() {
                 return None;
             }
-            if self.silence() < asked.elapsed() {
+            if self.time_since_received() < started.elapsed() {
                 return Some(true);
             }
         }
         Some(false)
     }
 
-    /// A batch has been written.
-    pub(super) fn written(&self, batch: &mut Batch) {
-        let room = self.out.written(batch);
-        if room > 0 {
-            self.room.add_permits(room);
+    /// Releases the capacity reserved by a written batch.
+    pub(super) fn on_written(&self, batch: &mut WriteBatch) {
+        let reserved_bytes = self.write_queue.on_written(batch);
+        if reserved_bytes > 0 {
+            self.write_capacity.add_permits(reserved_bytes);
         }
     }
 
-    pub(super) fn table(&self) -> MutexGuard<'_, Table> {
+    pub(super) fn table(&self) -> MutexGuard<'_, StreamTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether a panic may have left the stream table or the send queue inconsistent.
     pub(super) fn is_poisoned(&self) -> bool {
-        self.table.is_poisoned() || self.out.is_poisoned()
+        self.table.is_poisoned() || self.write_queue.is_poisoned()
     }
 
-    /// Takes all whole frames that have arrived. `Some` when one of them was the last.
-    pub(crate) fn take_all(self: &Arc<Self>, decoder: &mut Decoder) -> Result<Option<Closing>, Misuse> {
-        while let Some(frame) = self.take_run(decoder)? {
-            if let Some(why) = self.take(frame)? {
-                return Ok(Some(why));
+    /// Processes all complete frames. Returns the close reason if the peer sent `Goodbye`.
+    pub(crate) fn process_frames(self: &Arc<Self>, decoder: &mut Decoder) -> Result<Option<CloseReason>, ProtocolError> {
+        while let Some(frame) = self.process_data_frames(decoder)? {
+            if let Some(reason) = self.process_frame(frame)? {
+                return Ok(Some(reason));
             }
-            if self.out.is_overrun() {
-                return Err(Violation("more questions than it takes answers to").into());
+            if self.write_queue.has_overflowed() {
+                return Err(ProtocolViolation("control queue overflow: peer is not reading").into());
             }
         }
         Ok(None)
     }
 
-    /// Takes data and credits up to the first frame that is neither.
-    fn take_run(&self, decoder: &mut Decoder) -> Result<Option<Frame>, Misuse> {
+    /// Processes data and credit frames, and returns the first frame of another kind.
+    fn process_data_frames(&self, decoder: &mut Decoder) -> Result<Option<Frame>, ProtocolError> {
         let mut table = self.table();
-        let mut left = RUN;
+        let mut remaining = MAX_FRAMES_PER_LOCK;
         while let Some(frame) = decoder.decode()? {
             match frame {
                 Frame::Data { stream, payload } => {
                     if table.deliver(stream, payload)? {
-                        self.cut_largest(&mut table);
+                        self.abort_slow_streams(&mut table);
                     }
                 }
                 Frame::Credit { stream, amount } => table.credit(stream, amount),
                 other => return Ok(Some(other)),
             }
-            left -= 1;
-            if left == 0 {
+            remaining -= 1;
+            if remaining == 0 {
                 drop(table);
                 table = self.table();
-                left = RUN;
+                remaining = MAX_FRAMES_PER_LOCK;
             }
         }
         Ok(None)
     }
 
-    /// Too much lies unread: those who hold the most lose it, and their streams.
-    pub(super) fn cut_largest(&self, table: &mut Table) {
-        for stream in table.largest_unread() {
-            let Some(inbox) = table.streams.get_mut(&stream).and_then(|entry| entry.inbox.take()) else { continue };
-            tracing::warn!(peer = %self.peer, stream, "a stream is cut: its reader is too slow");
-            let why = "too much lies unread on this link, and most of it in this stream";
-            inbox.cut(Last::Fail(Fault::new(FaultKind::Overloaded, why)));
-            self.out.control(&Frame::Cancel { stream });
-            table.drop_if_over(stream, &self.out);
+    /// Aborts the streams with the largest backlog if the link is near its unread limit.
+    pub(super) fn abort_slow_streams(&self, table: &mut StreamTable) {
+        for stream in table.select_streams_to_abort() {
+            let Some(queue) = table.streams.get_mut(&stream).and_then(|entry| entry.queue.take()) else { continue };
+            tracing::warn!(peer = %self.peer, stream, "aborting stream: receiver is too slow");
+            let reason = "link receive buffer is full and this stream has the largest backlog";
+            queue.abort(StreamEnd::Failed(RpcError::new(RpcErrorKind::Overloaded, reason)));
+            self.write_queue.push_control(&Frame::Cancel { stream });
+            table.remove_if_closed(stream, &self.write_queue);
         }
     }
 
-    /// Takes one frame from the other side. `Some` when it was the last.
-    fn take(self: &Arc<Self>, frame: Frame) -> Result<Option<Closing>, Violation> {
+    fn process_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<CloseReason>, ProtocolViolation> {
         match frame {
-            Frame::Hello(_) => return Err(Violation("a second hello")),
-            Frame::Open { stream, head, body } => self.asked(stream, *head, body)?,
-            Frame::Accept { stream, reply } => self.accepted(stream, reply)?,
-            Frame::Reject { stream, fault } => self.rejected(stream, *fault)?,
-            // Taken in runs.
+            Frame::Hello(_) => return Err(ProtocolViolation("duplicate hello")),
+            Frame::Open { stream, header, body } => self.on_open(stream, *header, body)?,
+            Frame::Accept { stream, reply } => self.on_accept(stream, reply)?,
+            Frame::Reject { stream, error } => self.on_reject(stream, *error)?,
+            // Handled by `process_data_frames`.
             Frame::Data { .. } | Frame::Credit { .. } => {}
-            Frame::Cancel { stream } => self.cancelled(stream),
-            Frame::End { stream } => self.inbound_over(stream, Last::End),
-            Frame::Fail { stream, why } => {
-                let last = match *why {
-                    FailWhy::Fault(fault) => Last::Fail(fault),
-                    FailWhy::Dropped(why) => Last::Broken(why.into()),
+            Frame::Cancel { stream } => self.on_cancel(stream),
+            Frame::End { stream } => self.on_end(stream, StreamEnd::Complete),
+            Frame::Fail { stream, reason } => {
+                let end = match *reason {
+                    FailReason::Error(error) => StreamEnd::Failed(error),
+                    FailReason::Dropped(reason) => StreamEnd::Broken(reason.into()),
                 };
-                self.inbound_over(stream, last);
+                self.on_end(stream, end);
             }
-            Frame::Ping(number) => self.out.control(&Frame::Pong(number)),
+            Frame::Ping(number) => self.write_queue.push_control(&Frame::Pong(number)),
             Frame::Pong(_) => {}
-            Frame::Goodbye(why) => return Ok(Some(why)),
+            Frame::Goodbye(reason) => return Ok(Some(reason)),
         }
         Ok(None)
     }
 
-    fn asked(self: &Arc<Self>, stream: StreamId, head: OpenHead, body: Bytes) -> Result<(), Violation> {
-        let theirs = stream.is_multiple_of(2) == self.dialled && stream != 0;
+    fn on_open(self: &Arc<Self>, stream: StreamId, header: OpenHeader, body: Bytes) -> Result<(), ProtocolViolation> {
+        let is_peer_id = stream.is_multiple_of(2) == self.is_dialer && stream != 0;
         let full = {
             let mut table = self.table();
-            if !theirs || table.streams.contains_key(&stream) {
-                return Err(Violation("an open under an id that is not free to its opener"));
+            if !is_peer_id || table.streams.contains_key(&stream) {
+                return Err(ProtocolViolation("open with an invalid or duplicate stream ID"));
             }
-            if table.ended.is_some() {
+            if table.exit.is_some() {
                 return Ok(());
             }
-            let full = table.streams.len() >= limits::STREAMS_PER_LINK_MAX;
+            let full = table.streams.len() >= limits::MAX_STREAMS_PER_LINK;
             if !full {
-                table.streams.insert(stream, Entry::new(Stage::Asked));
+                table.streams.insert(stream, StreamEntry::new(StreamState::PendingInbound));
             }
             full
         };
         if full {
-            // Not in the table: its end is nobody's.
-            let fault = Fault::new(FaultKind::Overloaded, "too many streams on this link");
-            self.out.control(&Frame::Reject { stream, fault: Box::new(fault) });
+            // The stream was never inserted, so `reject` would send nothing.
+            let error = RpcError::new(RpcErrorKind::Overloaded, "too many streams on this link");
+            self.write_queue.push_control(&Frame::Reject { stream, error: Box::new(error) });
             return Ok(());
         }
         if self.handlers.is_full() {
-            self.refuse(stream, Fault::new(FaultKind::Overloaded, "too many streams on this node"));
+            self.reject(stream, RpcError::new(RpcErrorKind::Overloaded, "too many streams on this node"));
             return Ok(());
         }
-        let Some(handler) = self.endpoints.get(&head.endpoint) else {
-            self.refuse(stream, self.endpoints.not_found(&head.endpoint));
+        let Some(handler) = self.endpoints.get(&header.endpoint) else {
+            self.reject(stream, self.endpoints.not_found(&header.endpoint));
             return Ok(());
         };
-        let (mux, context, deadline) = (self.clone(), head.context.clone(), head.context.deadline());
-        let acceptor = Acceptor::new(move |verdict| mux.answer(stream, &context, deadline, verdict));
-        let incoming = Incoming { peer: self.peer.clone(), context: head.context, body, acceptor };
-        // A set that closed just now drops the task, and with it the acceptor rejects.
+        let (mux, context, deadline) = (self.clone(), header.context.clone(), header.context.deadline());
+        let acceptor = Acceptor::new(move |decision| mux.complete_open(stream, &context, deadline, decision));
+        let incoming = IncomingStream { peer: self.peer.clone(), context: header.context, body, acceptor };
+        // If the spawn fails, dropping the acceptor rejects the stream.
         let _started = self.handlers.spawn(async move { handler.open(incoming).await });
         Ok(())
     }
 
-    fn answer(
+    fn complete_open(
         self: &Arc<Self>,
         stream: StreamId,
         context: &Context,
         deadline: Deadline,
-        verdict: Result<Bytes, Fault>,
+        decision: Result<Bytes, RpcError>,
     ) -> Option<(StreamTx, StreamRx)> {
-        let reply = match verdict {
-            Ok(reply) if reply.len() <= self.payload_max => reply,
+        let reply = match decision {
+            Ok(reply) if reply.len() <= self.max_payload => reply,
             Ok(_) => {
-                self.refuse(stream, Fault::new(FaultKind::Internal, "the reply is over the frame limit"));
+                self.reject(stream, RpcError::new(RpcErrorKind::Internal, "the reply is over the frame limit"));
                 return None;
             }
-            Err(fault) => {
-                self.refuse(stream, fault);
+            Err(error) => {
+                self.reject(stream, error);
                 return None;
             }
         };
-        let (tx, rx, made) = stream_adapter::make(self, stream, context, deadline);
-        let mut said = true;
-        let taken = {
+        let (tx, rx, shared) = stream_adapter::create_stream(self, stream, context, deadline);
+        let mut queued = true;
+        let accepted = {
             let mut table = self.table();
             match table.streams.get_mut(&stream) {
-                Some(asked) if matches!(asked.stage, Stage::Asked) => {
-                    // Under the lock, so that nothing of this stream can be queued before its accept.
-                    said = self.out.try_control(&Frame::Accept { stream, reply }, 0);
-                    if said {
-                        *asked = Entry { stage: Stage::Open, inbox: Some(made.inbox), lane: Some(made.lane) };
+                Some(entry) if matches!(entry.state, StreamState::PendingInbound) => {
+                    // Holding the lock ensures that `Accept` is the stream's first queued frame.
+                    queued = self.write_queue.try_push_control(&Frame::Accept { stream, reply }, 0);
+                    if queued {
+                        *entry = StreamEntry { state: StreamState::Open, queue: Some(shared.queue), credits: Some(shared.credits) };
                     }
-                    said
+                    queued
                 }
                 _ => false,
             }
         };
-        if taken {
+        if accepted {
             return Some((tx, rx));
         }
-        // The opener has gone, or is refused: what the halves say is about an id that it has given up.
+        // The open was canceled or is about to be rejected, so the peer ignores frames for this ID.
         stream_adapter::discard(tx, rx);
-        if !said {
-            self.refuse(stream, Fault::new(FaultKind::Overloaded, "too many answers wait for this link"));
+        if !queued {
+            self.reject(stream, RpcError::new(RpcErrorKind::Overloaded, "link control queue is full"));
         }
         None
     }
 
-    fn refuse(&self, stream: StreamId, fault: Fault) {
-        // An opener that has withdrawn is told nothing: it has forgotten the stream.
+    fn reject(&self, stream: StreamId, error: RpcError) {
+        // A canceled open needs no response.
         if self.remove(stream).is_some() {
-            self.out.control(&Frame::Reject { stream, fault: Box::new(fault) });
+            self.write_queue.push_control(&Frame::Reject { stream, error: Box::new(error) });
         }
     }
 
-    fn accepted(self: &Arc<Self>, stream: StreamId, reply: Bytes) -> Result<(), Violation> {
-        let (answer, opened) = {
+    fn on_accept(self: &Arc<Self>, stream: StreamId, reply: Bytes) -> Result<(), ProtocolViolation> {
+        let (response_tx, opened) = {
             let mut table = self.table();
-            // Unknown: this side has withdrawn the question already and said so.
+            // An unknown ID means that the open was canceled locally.
             let Some(entry) = table.streams.get_mut(&stream) else { return Ok(()) };
-            if !matches!(entry.stage, Stage::Asking(_)) {
-                return Err(Violation("an accept of a stream that was not asked for"));
+            if !matches!(entry.state, StreamState::PendingOutbound(_)) {
+                return Err(ProtocolViolation("accept without a pending open"));
             }
-            let Stage::Asking(asking) = std::mem::replace(&mut entry.stage, Stage::Open) else { return Ok(()) };
-            let (tx, rx, made) = stream_adapter::make(self, stream, &asking.context, asking.deadline);
-            entry.inbox = Some(made.inbox);
-            entry.lane = Some(made.lane);
-            (asking.answer, Opened { reply, tx, rx: rx.with_default_inactivity(&asking.context) })
+            let StreamState::PendingOutbound(pending) = std::mem::replace(&mut entry.state, StreamState::Open) else { return Ok(()) };
+            let (tx, rx, shared) = stream_adapter::create_stream(self, stream, &pending.context, pending.deadline);
+            entry.queue = Some(shared.queue);
+            entry.credits = Some(shared.credits);
+            (pending.response_tx, OpenedStream { reply, tx, rx: rx.with_default_inactivity_timeout(&pending.context) })
         };
-        // An opener that has just gone drops the halves, and they cancel the stream (outside of the lock).
-        answer.send(Ok(opened)).ok();
+        // If the caller is gone, dropping the halves cancels the stream. This must happen outside
+        // the lock.
+        response_tx.send(Ok(opened)).ok();
         Ok(())
     }
 
-    fn rejected(&self, stream: StreamId, fault: Fault) -> Result<(), Violation> {
-        let asking = {
+    fn on_reject(&self, stream: StreamId, error: RpcError) -> Result<(), ProtocolViolation> {
+        let pending = {
             let mut table = self.table();
-            // Unknown: this side has withdrawn the question already.
+            // An unknown ID means that the open was canceled locally.
             let Some(entry) = table.streams.get(&stream) else { return Ok(()) };
-            if !matches!(entry.stage, Stage::Asking(_)) {
-                return Err(Violation("a reject of a stream that was not asked for"));
+            if !matches!(entry.state, StreamState::PendingOutbound(_)) {
+                return Err(ProtocolViolation("reject without a pending open"));
             }
             let entry = table.streams.remove(&stream);
-            table.note_empty(&self.out);
+            table.on_stream_removed(&self.write_queue);
             entry
         };
-        if let Some(Entry { stage: Stage::Asking(asking), .. }) = asking {
-            asking.answer.send(Err(OpenError::Stream(StreamError::Rejected(fault)))).ok();
+        if let Some(StreamEntry { state: StreamState::PendingOutbound(pending), .. }) = pending {
+            pending.response_tx.send(Err(OpenError::Stream(StreamError::Rejected(error)))).ok();
         }
         Ok(())
     }
 
-    fn cancelled(&self, stream: StreamId) {
-        let lane = {
+    fn on_cancel(&self, stream: StreamId) {
+        let credits = {
             let mut table = self.table();
             match table.streams.get(&stream) {
-                Some(Entry { stage: Stage::Asked, .. }) => {
+                Some(StreamEntry { state: StreamState::PendingInbound, .. }) => {
                     table.streams.remove(&stream);
-                    table.note_empty(&self.out);
+                    table.on_stream_removed(&self.write_queue);
                     return;
                 }
-                Some(entry) => entry.lane.clone(),
+                Some(entry) => entry.credits.clone(),
                 None => None,
             }
         };
-        lane.inspect(|lane| lane.stop(StreamError::Cancelled));
+        credits.inspect(|credits| credits.stop(StreamError::Cancelled));
     }
 
-    /// The other side's direction is over.
-    fn inbound_over(&self, stream: StreamId, last: Last) {
+    /// Closes the inbound direction of a stream.
+    fn on_end(&self, stream: StreamId, end: StreamEnd) {
         let mut table = self.table();
         let Some(entry) = table.streams.get_mut(&stream) else { return };
-        if let Some(inbox) = entry.inbox.take() {
-            inbox.finish(last);
+        if let Some(queue) = entry.queue.take() {
+            queue.finish(end);
         }
-        table.drop_if_over(stream, &self.out);
+        table.remove_if_closed(stream, &self.write_queue);
     }
 }
 
-struct Withdraw<'a>(&'a Mux, StreamId);
+struct CancelOpenGuard<'a>(&'a Mux, StreamId);
 
-impl Drop for Withdraw<'_> {
+impl Drop for CancelOpenGuard<'_> {
     fn drop(&mut self) {
-        self.0.withdraw(self.1);
+        self.0.cancel_open(self.1);
     }
 }

@@ -1,10 +1,8 @@
-//! The Links actor: which link leads to which node, dialling when there is none, and who is out of reach.
+//! Connection pool actor: dials peers on demand, deduplicates links and tracks reachability.
 //!
-//! Parent: the root; no children (Link actors live under the supervisor `links`); dials and retries run in a
-//! task set of its own. Called through [`super::layer::LinkLayer`]; links and dials report to it.
-//! Bounds: one dial a node at a time; as many waiters as callers opened streams.
-//! If it dies: links and their streams go on; callers that wait for a dial are told that it is unavailable;
-//! retries of unreachable nodes begin anew with their next use.
+//! At most one dial per node is in flight, and unreachable nodes are redialed with exponential
+//! backoff. A restart keeps established links, fails callers waiting for a dial and suspends
+//! redialing of a node until its next use.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,63 +23,61 @@ use tokio::task::JoinSet;
 
 use super::actor::Link;
 use super::actor::LinkArgs;
-use super::handshake::Established;
+use super::handshake::EstablishedLink;
 use super::handshake::HandshakeError;
-use super::handshake::greet;
-use super::mux::Ended;
+use super::handshake::client_handshake;
+use super::mux::LinkExit;
 use super::mux::Mux;
-use super::timeouts::Timings;
+use super::timeouts::LinkTimeouts;
 use crate::record::NodeView;
 use crate::record::Snapshot;
 use crate::security::Alpn;
-use crate::security::Tls;
+use crate::security::ClusterTls;
 use crate::supervision::FailureSignal;
 use crate::supervision::Handle;
 use crate::supervision::Restart;
-use crate::supervision::SuperviseError;
+use crate::supervision::SupervisorError;
 use crate::supervision::SupervisorHandle;
-use crate::supervision::Tasks;
+use crate::supervision::TaskSpawner;
 use crate::supervision::child;
 use crate::transport::stream::Endpoints;
 use crate::error::StreamError;
-use crate::transport::wire::Closing;
+use crate::transport::wire::CloseReason;
 use crate::transport::wire::Hello;
-use crate::transport::wire::Party;
+use crate::transport::wire::PeerKind;
 use crate::limits;
 
-/// First and longest wait between tries to reach a node again.
-const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// Initial and maximum redial delay.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
-pub(crate) type Dialled = Result<Arc<Mux>, StreamError>;
-/// Told whenever a node becomes or ceases to be reachable from here.
-pub(crate) type Reach = Arc<dyn Fn(&NodeId, Incarnation, bool) + Send + Sync>;
+pub(crate) type DialResult = Result<Arc<Mux>, StreamError>;
+/// Called when a node becomes reachable or unreachable.
+pub(crate) type ReachabilityCallback = Arc<dyn Fn(&NodeId, Incarnation, bool) + Send + Sync>;
 
-/// What Links is asked and told.
-pub(crate) enum LinksMsg {
-    /// A link to this node in this life, made if there is none.
-    Need(NodeId, Incarnation, oneshot::Sender<Dialled>),
-    /// A dial of this side ended.
-    Dialled(NodeId, Incarnation, Box<Result<Established, HandshakeError>>),
-    /// A handshake of the listener ended well.
-    Accepted(Box<Established>),
-    /// A link is over.
-    Ended(Arc<Mux>, Ended),
-    /// Time to try an unreachable node again.
+pub(crate) enum LinkPoolMsg {
+    /// Requests a link to a node incarnation, dialing if necessary.
+    Acquire(NodeId, Incarnation, oneshot::Sender<DialResult>),
+    /// An outbound dial finished.
+    Dialed(NodeId, Incarnation, Box<Result<EstablishedLink, HandshakeError>>),
+    /// An inbound handshake succeeded.
+    Accepted(Box<EstablishedLink>),
+    Closed(Arc<Mux>, LinkExit),
+    /// The redial backoff for a node expired.
     Retry(NodeId),
 }
 
-impl ractor::Message for LinksMsg {}
+impl ractor::Message for LinkPoolMsg {}
 
-/// All living links by peer. Shared with openers, who look here first.
+/// Live links by peer. Shared so that opens on an existing link bypass the actor.
 #[derive(Clone, Default)]
-pub(crate) struct Registry(Arc<RwLock<HashMap<NodeId, Vec<Arc<Mux>>>>>);
+pub(crate) struct LinkRegistry(Arc<RwLock<HashMap<NodeId, Vec<Arc<Mux>>>>>);
 
-impl Registry {
-    /// The link for new streams to this node in this life.
+impl LinkRegistry {
+    /// Returns the newest open link to this incarnation.
     pub(crate) fn get(&self, node: &NodeId, incarnation: Incarnation) -> Option<Arc<Mux>> {
         let links = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let of_life = links.get(node)?.iter().filter(|mux| mux.incarnation == incarnation && mux.is_open());
-        of_life.max_by_key(|mux| mux.number).cloned()
+        let candidates = links.get(node)?.iter().filter(|mux| mux.incarnation == incarnation && mux.is_open());
+        candidates.max_by_key(|mux| mux.id).cloned()
     }
 
     fn all(&self, node: &NodeId) -> Vec<Arc<Mux>> {
@@ -95,7 +91,7 @@ impl Registry {
     fn remove(&self, mux: &Mux) {
         let mut links = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(list) = links.get_mut(&mux.peer) {
-            list.retain(|known| known.number != mux.number);
+            list.retain(|existing| existing.id != mux.id);
             if list.is_empty() {
                 links.remove(&mux.peer);
             }
@@ -103,76 +99,74 @@ impl Registry {
     }
 }
 
-/// What it is started with, and keeps over restarts.
 #[derive(Clone)]
-pub(crate) struct LinksArgs {
+pub(crate) struct LinkPoolArgs {
     pub(crate) hello: Hello,
-    pub(crate) tls: Tls,
-    pub(crate) timings: Timings,
+    pub(crate) tls: ClusterTls,
+    pub(crate) timeouts: LinkTimeouts,
     pub(crate) endpoints: Endpoints,
-    pub(crate) handlers: Tasks,
+    pub(crate) handlers: TaskSpawner,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub(crate) reach: Reach,
-    pub(crate) registry: Registry,
+    pub(crate) on_reachability: ReachabilityCallback,
+    pub(crate) registry: LinkRegistry,
     /// Parent of the Link actors.
     pub(crate) parent: SupervisorHandle,
-    pub(crate) handle: Handle<LinksMsg>,
+    pub(crate) handle: Handle<LinkPoolMsg>,
 }
 
-pub(crate) struct Links;
+pub(crate) struct LinkPool;
 
 pub(crate) struct State {
-    args: LinksArgs,
-    dials: HashMap<NodeId, Vec<oneshot::Sender<Dialled>>>,
-    /// Failed tries in a row of nodes out of reach.
+    args: LinkPoolArgs,
+    dials: HashMap<NodeId, Vec<oneshot::Sender<DialResult>>>,
+    /// Consecutive dial failures per unreachable node.
     unreachable: HashMap<NodeId, u32>,
     tasks: JoinSet<()>,
 }
 
-impl Actor for Links {
-    type Msg = LinksMsg;
+impl Actor for LinkPool {
+    type Msg = LinkPoolMsg;
     type State = State;
-    type Arguments = LinksArgs;
+    type Arguments = LinkPoolArgs;
 
-    async fn pre_start(&self, _myself: ActorRef<LinksMsg>, args: LinksArgs) -> Result<State, ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<LinkPoolMsg>, args: LinkPoolArgs) -> Result<State, ActorProcessingErr> {
         Ok(State { args, dials: HashMap::new(), unreachable: HashMap::new(), tasks: JoinSet::new() })
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<LinksMsg>,
-        message: LinksMsg,
+        myself: ActorRef<LinkPoolMsg>,
+        message: LinkPoolMsg,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         while state.tasks.try_join_next().is_some() {}
         match message {
-            LinksMsg::Need(node, incarnation, waiter) => state.need(&myself, node, incarnation, waiter),
-            LinksMsg::Dialled(node, incarnation, result) => match *result {
-                Ok(established) => state.dialled(node, established).await,
-                Err(error) => state.dial_failed(&myself, node, incarnation, error),
+            LinkPoolMsg::Acquire(node, incarnation, waiter) => state.acquire(&myself, node, incarnation, waiter),
+            LinkPoolMsg::Dialed(node, incarnation, result) => match *result {
+                Ok(established) => state.on_dialed(node, established).await,
+                Err(error) => state.on_dial_failed(&myself, node, incarnation, error),
             },
-            LinksMsg::Accepted(established) => {
+            LinkPoolMsg::Accepted(established) => {
                 if let Err(error) = state.register(*established).await {
-                    tracing::warn!(%error, "an accepted link was not started");
+                    tracing::warn!(%error, "failed to start inbound link");
                 }
             }
-            LinksMsg::Ended(mux, ended) => state.ended(&myself, &mux, &ended),
-            LinksMsg::Retry(node) => state.retry(&myself, node),
+            LinkPoolMsg::Closed(mux, exit) => state.on_closed(&myself, &mux, &exit),
+            LinkPoolMsg::Retry(node) => state.retry(&myself, node),
         }
         Ok(())
     }
 }
 
 impl State {
-    fn need(
+    fn acquire(
         &mut self,
-        myself: &ActorRef<LinksMsg>,
+        myself: &ActorRef<LinkPoolMsg>,
         node: NodeId,
         incarnation: Incarnation,
-        waiter: oneshot::Sender<Dialled>,
+        waiter: oneshot::Sender<DialResult>,
     ) {
         if let Some(mux) = self.args.registry.get(&node, incarnation) {
-            // A caller that has stopped waiting needs no link.
             waiter.send(Ok(mux)).ok();
             return;
         }
@@ -182,106 +176,105 @@ impl State {
         }
     }
 
-    fn dial(&mut self, myself: &ActorRef<LinksMsg>, node: NodeId, waiters: Vec<oneshot::Sender<Dialled>>) {
+    fn dial(&mut self, myself: &ActorRef<LinkPoolMsg>, node: NodeId, waiters: Vec<oneshot::Sender<DialResult>>) {
         self.dials.insert(node.clone(), waiters);
-        let Some((address, incarnation)) = self.known(&node) else {
+        let Some((address, incarnation)) = self.resolve(&node) else {
             self.unreachable.remove(&node);
-            self.answer(&node, &Err(StreamError::UnknownNode(node.clone())));
+            self.notify_waiters(&node, &Err(StreamError::UnknownNode(node.clone())));
             return;
         };
-        let hello = Hello { wanted: Some((node.clone(), incarnation)), ..self.args.hello.clone() };
-        let (tls, dial_max, myself) = (self.args.tls.clone(), self.args.timings.dial_max, myself.clone());
+        let hello = Hello { target: Some((node.clone(), incarnation)), ..self.args.hello.clone() };
+        let (tls, dial_timeout, myself) = (self.args.tls.clone(), self.args.timeouts.dial_timeout, myself.clone());
         let mut snapshots = self.args.snapshots.clone();
         self.tasks.spawn(FailureSignal::new(&myself).monitor(async move {
-            let made = async {
-                let connection = tls.connect(address, Some(&node), Alpn::Link, dial_max).await?;
-                greet(connection, &hello).await
+            let connect = async {
+                let connection = tls.connect(address, Some(&node), Alpn::Link, dial_timeout).await?;
+                client_handshake(connection, &hello).await
             };
-            let there = |view: &NodeView| view.record.incarnation == incarnation && view.record.address == address;
-            // Nobody should wait for a node that gossip has given up, or for one that is elsewhere.
+            let is_target = |view: &NodeView| view.record.incarnation == incarnation && view.record.address == address;
+            // Abort the dial if the node is declared down, restarts or changes address.
             let result = tokio::select! {
-                made = made => made,
-                _snapshot = snapshots.wait_for(|snapshot| !snapshot.node(&node).is_some_and(there)) => {
-                    Err(HandshakeError::Gone)
+                result = connect => result,
+                _snapshot = snapshots.wait_for(|snapshot| !snapshot.node(&node).is_some_and(is_target)) => {
+                    Err(HandshakeError::TargetChanged)
                 }
             };
             let result = Box::new(result);
-            // Without Links there is nobody to use the link.
-            myself.send_message(LinksMsg::Dialled(node, incarnation, result)).ok();
+            myself.send_message(LinkPoolMsg::Dialed(node, incarnation, result)).ok();
         }));
     }
 
-    /// Where the directory says that a node is, and in which life.
-    fn known(&self, node: &NodeId) -> Option<(SocketAddr, Incarnation)> {
+    fn resolve(&self, node: &NodeId) -> Option<(SocketAddr, Incarnation)> {
         self.args.snapshots.borrow().node(node).map(|view| (view.record.address, view.record.incarnation))
     }
 
-    async fn dialled(&mut self, node: NodeId, established: Established) {
+    async fn on_dialed(&mut self, node: NodeId, established: EstablishedLink) {
         let registered = self.register(established).await;
-        let answer = registered.map_err(|error| StreamError::Connect { node: node.clone(), reason: error.to_string() });
-        self.answer(&node, &answer);
+        let result = registered.map_err(|error| StreamError::Connect { node: node.clone(), reason: error.to_string() });
+        self.notify_waiters(&node, &result);
     }
 
-    fn dial_failed(
+    fn on_dial_failed(
         &mut self,
-        myself: &ActorRef<LinksMsg>,
+        myself: &ActorRef<LinkPoolMsg>,
         node: NodeId,
         incarnation: Incarnation,
         error: HandshakeError,
     ) {
-        if let HandshakeError::Refused(Closing::Stale { current }) = error {
-            // It is there, in another life; gossip will say so too.
+        if let HandshakeError::RejectedByPeer(CloseReason::Stale { current }) = error {
+            // The node is reachable but the incarnations disagree. Gossip will update the
+            // directory.
             self.unreachable.remove(&node);
-            let error = StreamError::Stale { node: node.clone(), wanted: incarnation, current };
-            self.answer(&node, &Err(error));
+            let error = StreamError::Stale { node: node.clone(), requested: incarnation, current };
+            self.notify_waiters(&node, &Err(error));
             return;
         }
         let failures = self.unreachable.entry(node.clone()).or_insert(0);
         *failures = failures.saturating_add(1);
-        let delay = RETRY.0.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(RETRY.1);
-        // Jitter: those who lost the same node should not all come back to it at one moment.
+        let delay = BACKOFF_RANGE.0.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_RANGE.1);
+        // Jitter avoids a thundering herd when the node recovers.
         let delay = delay.mul_f64(rand::random_range(0.5..1.0));
-        tracing::debug!(%node, %error, retry_ms = delay.as_millis() as u64, "no link");
-        (self.args.reach)(&node, incarnation, false);
-        self.answer(&node, &Err(StreamError::Connect { node: node.clone(), reason: error.to_string() }));
+        tracing::debug!(%node, %error, retry_ms = delay.as_millis() as u64, "dial failed");
+        (self.args.on_reachability)(&node, incarnation, false);
+        self.notify_waiters(&node, &Err(StreamError::Connect { node: node.clone(), reason: error.to_string() }));
         let myself = myself.clone();
         self.tasks.spawn(FailureSignal::new(&myself).monitor(async move {
             tokio::time::sleep(delay).await;
-            myself.send_message(LinksMsg::Retry(node)).ok();
+            myself.send_message(LinkPoolMsg::Retry(node)).ok();
         }));
     }
 
-    fn retry(&mut self, myself: &ActorRef<LinksMsg>, node: NodeId) {
+    fn retry(&mut self, myself: &ActorRef<LinkPoolMsg>, node: NodeId) {
         if self.unreachable.contains_key(&node) && !self.dials.contains_key(&node) {
             self.dial(myself, node, Vec::new());
         }
     }
 
-    fn answer(&mut self, node: &NodeId, answer: &Dialled) {
+    fn notify_waiters(&mut self, node: &NodeId, notify_waiters: &DialResult) {
         for waiter in self.dials.remove(node).into_iter().flatten() {
-            waiter.send(answer.clone()).ok();
+            waiter.send(notify_waiters.clone()).ok();
         }
     }
 
-    /// Starts the actor of a new link and settles which of several links to one node goes on.
-    async fn register(&mut self, established: Established) -> Result<Arc<Mux>, SuperviseError> {
-        let Established { connection, decoder, peer, dialled } = established;
-        let mux = Mux::new(&peer, dialled, self.args.endpoints.clone(), self.args.handlers.clone());
-        let is_node = peer.party == Party::Node;
-        let key_removed = Box::pin(self.args.tls.removed(&connection));
+    /// Starts the actor for a new link and closes duplicate links to the same peer.
+    async fn register(&mut self, established: EstablishedLink) -> Result<Arc<Mux>, SupervisorError> {
+        let EstablishedLink { connection, decoder, peer, is_dialer } = established;
+        let mux = Mux::new(&peer, is_dialer, self.args.endpoints.clone(), self.args.handlers.clone());
+        let is_node = peer.party == PeerKind::Node;
+        let key_removed = Box::pin(self.args.tls.wait_for_revocation(&connection));
         let mut args = Some(LinkArgs {
             mux: mux.clone(),
             connection,
             decoder,
-            timings: self.args.timings,
+            timeouts: self.args.timeouts,
             key_removed,
-            links: self.args.handle.clone(),
+            pool: self.args.handle.clone(),
         });
         let others = if is_node { self.args.registry.all(&peer.node) } else { Vec::new() };
         let name = match (is_node, others.is_empty()) {
             (true, true) => peer.node.to_string(),
-            (true, false) => format!("{}~{}", peer.node, mux.number),
-            (false, _) => format!("client~{}", mux.number),
+            (true, false) => format!("{}~{}", peer.node, mux.id),
+            (false, _) => format!("client~{}", mux.id),
         };
         if is_node {
             self.args.registry.insert(mux.clone());
@@ -293,41 +286,41 @@ impl State {
         }
         if is_node {
             self.unreachable.remove(&peer.node);
-            (self.args.reach)(&peer.node, peer.incarnation, true);
-            others.iter().for_each(|other| self.settle(other, &mux));
+            (self.args.on_reachability)(&peer.node, peer.incarnation, true);
+            others.iter().for_each(|other| self.deduplicate(other, &mux));
         }
         Ok(mux)
     }
 
-    /// Two links to one node: one of them goes. Both ends decide alike.
-    fn settle(&self, old: &Mux, new: &Mux) {
+    /// Closes one of two links to the same node. Both ends make the same choice.
+    fn deduplicate(&self, old: &Mux, new: &Mux) {
         if old.incarnation != new.incarnation {
-            let (dead, life) = if old.incarnation < new.incarnation { (old, new) } else { (new, old) };
-            metrics::counter!(Metric::StaleRefused.name(), "kind" => "link").increment(1);
-            // The goodbye first: a link that is over says nothing, and the earlier life may only have been frozen. It
-            // would wait for credits of streams that nobody reads any more.
-            dead.close(Closing::Leaving);
-            dead.end(&Ended {
-                reason: format!("the node is in incarnation {} now", life.incarnation).into(),
-                orderly: false,
+            let (stale, current) = if old.incarnation < new.incarnation { (old, new) } else { (new, old) };
+            metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link").increment(1);
+            // Queue `Goodbye` first, because a terminated link sends nothing. The old incarnation
+            // may only be frozen and would otherwise keep waiting for credits.
+            stale.close(CloseReason::Leaving);
+            stale.terminate(&LinkExit {
+                reason: format!("the node is in incarnation {} now", current.incarnation).into(),
+                graceful: false,
             });
             return;
         }
-        // Both dialled at the same time: the link of the lower name stays. Otherwise the old one has lost its
-        // other end, or the new one would not have been dialled.
-        let glare = old.dialled != new.dialled && old.age() < limits::HANDSHAKE_TIME_MAX;
-        let old_is_of_lower = old.dialled == (self.args.hello.node < old.peer);
-        if glare && old_is_of_lower { new.close(Closing::Duplicate) } else { old.close(Closing::Duplicate) }
+        // After a simultaneous dial, keep the link dialed by the node with the lower name.
+        // Otherwise the redial implies that the old link is half-open.
+        let simultaneous = old.is_dialer != new.is_dialer && old.age() < limits::HANDSHAKE_TIMEOUT;
+        let old_dialed_by_lower = old.is_dialer == (self.args.hello.node < old.peer);
+        if simultaneous && old_dialed_by_lower { new.close(CloseReason::Duplicate) } else { old.close(CloseReason::Duplicate) }
     }
 
-    fn ended(&mut self, myself: &ActorRef<LinksMsg>, mux: &Mux, ended: &Ended) {
+    fn on_closed(&mut self, myself: &ActorRef<LinkPoolMsg>, mux: &Mux, on_closed: &LinkExit) {
         self.args.registry.remove(mux);
-        let known = self.known(&mux.peer).is_some_and(|(_, incarnation)| incarnation == mux.incarnation);
-        if ended.orderly || !known || self.args.registry.get(&mux.peer, mux.incarnation).is_some() {
+        let is_current = self.resolve(&mux.peer).is_some_and(|(_, incarnation)| incarnation == mux.incarnation);
+        if on_closed.graceful || !is_current || self.args.registry.get(&mux.peer, mux.incarnation).is_some() {
             return;
         }
-        tracing::info!(peer = %mux.peer, reason = %ended.reason, "link broken");
-        (self.args.reach)(&mux.peer, mux.incarnation, false);
+        tracing::info!(peer = %mux.peer, reason = %on_closed.reason, "link broken");
+        (self.args.on_reachability)(&mux.peer, mux.incarnation, false);
         self.unreachable.entry(mux.peer.clone()).or_insert(0);
         self.retry(myself, mux.peer.clone());
     }

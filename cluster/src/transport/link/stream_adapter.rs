@@ -1,6 +1,4 @@
-//! How the two halves of a stream reach the link that carries it.
-//!
-//! Built by [`super::mux`] when a stream is accepted. Never waits but for room in the writer's queue.
+//! Connects a stream's sender and receiver to the link that carries it.
 
 use std::sync::Arc;
 
@@ -14,113 +12,111 @@ use crate::transport::stream::Context;
 use crate::error::StreamError;
 use crate::transport::stream::StreamRx;
 use crate::transport::stream::StreamTx;
-use crate::transport::stream::sender::Outlet;
+use crate::transport::stream::sender::FrameSink;
 use crate::transport::stream::gauges::OpenGuard;
-use crate::transport::stream::receive_queue::Inbox;
-use crate::transport::stream::receive_queue::Last;
-use crate::transport::stream::send_credits::Lane;
-use crate::transport::stream::receiver::Feedback;
-use crate::transport::wire::FailWhy;
+use crate::transport::stream::receive_queue::ReceiveQueue;
+use crate::transport::stream::receive_queue::StreamEnd;
+use crate::transport::stream::send_credits::SendCredits;
+use crate::transport::stream::receiver::ReceiverFeedback;
+use crate::transport::wire::FailReason;
 use crate::transport::wire::Frame;
 use crate::transport::wire::StreamId;
 
-/// What the link's table keeps of a stream.
-pub(super) struct Made {
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) lane: Arc<Lane>,
+/// Per-stream state that the stream table shares with the two halves.
+pub(super) struct SharedStreamState {
+    pub(super) queue: Arc<ReceiveQueue>,
+    pub(super) credits: Arc<SendCredits>,
 }
 
-/// Both halves of an accepted stream, and the link's side of them.
-pub(super) fn make(
+pub(super) fn create_stream(
     mux: &Arc<Mux>,
     stream: StreamId,
     context: &Context,
     deadline: Option<Instant>,
-) -> (StreamTx, StreamRx, Made) {
-    // Ids of one side's streams go by two.
-    let (inbox, lane) = (Inbox::one_of_many(stream / 2), Lane::new(context, mux.window));
-    let open = OpenGuard::new(context);
-    let outlet = Arc::new(Outbound { mux: mux.clone(), stream });
-    let feedback = Arc::new(Inbound { mux: mux.clone(), stream });
-    let tx = StreamTx::new(outlet, lane.clone(), deadline, open.clone());
-    let rx = StreamRx::new(inbox.clone(), feedback, deadline, open);
-    (tx, rx, Made { inbox, lane })
+) -> (StreamTx, StreamRx, SharedStreamState) {
+    // Each side allocates stream IDs in steps of two.
+    let (queue, credits) = (ReceiveQueue::staggered(stream / 2), SendCredits::new(context, mux.window));
+    let open_guard = OpenGuard::new(context);
+    let sink = Arc::new(LinkSink { mux: mux.clone(), stream });
+    let feedback = Arc::new(LinkFeedback { mux: mux.clone(), stream });
+    let tx = StreamTx::new(sink, credits.clone(), deadline, open_guard.clone());
+    let rx = StreamRx::new(queue.clone(), feedback, deadline, open_guard);
+    (tx, rx, SharedStreamState { queue, credits })
 }
 
-/// Drops halves of a stream that never came about. What they send is about an id that the other side has
-/// given up, and is ignored there.
+/// Drops the halves of a stream that was never established. The peer ignores the resulting frames.
 pub(super) fn discard(tx: StreamTx, rx: StreamRx) {
     drop((tx, rx));
 }
 
 #[derive(Debug)]
-struct Outbound {
+struct LinkSink {
     mux: Arc<Mux>,
     stream: StreamId,
 }
 
-impl Outlet for Outbound {
-    fn frame_max(&self) -> usize {
-        self.mux.payload_max
+impl FrameSink for LinkSink {
+    fn max_payload(&self) -> usize {
+        self.mux.max_payload
     }
 
     fn reserve(&self, len: usize) -> BoxFuture<'_, Result<(), StreamError>> {
         async move {
-            match self.mux.room.acquire_many(room(len)).await {
-                Ok(reserved) => {
-                    reserved.forget();
+            match self.mux.write_capacity.acquire_many(permits_for(len)).await {
+                Ok(permit) => {
+                    permit.forget();
                     Ok(())
                 }
-                Err(_) => Err(StreamError::Broken("the link is gone".to_owned())),
+                Err(_) => Err(StreamError::Broken("link closed".to_owned())),
             }
         }
         .boxed()
     }
 
     fn try_reserve(&self, len: usize) -> bool {
-        self.mux.room.try_acquire_many(room(len)).map(|reserved| reserved.forget()).is_ok()
+        self.mux.write_capacity.try_acquire_many(permits_for(len)).map(|permit| permit.forget()).is_ok()
     }
 
     fn push(&self, frame: Bytes) {
-        let room = frame.len();
-        self.mux.out.data(self.stream, frame, room);
+        let reserved_bytes = frame.len();
+        self.mux.write_queue.push_data(self.stream, frame, reserved_bytes);
     }
 
-    fn finish(&self, last: Last) {
+    fn finish(&self, end: StreamEnd) {
         let stream = self.stream;
-        let fail = |why| Frame::Fail { stream, why: Box::new(why) };
-        let frame = match last {
-            Last::End => Frame::End { stream },
-            Last::Fail(fault) => fail(FailWhy::Fault(fault)),
-            Last::Broken(why) => fail(FailWhy::Dropped(why.to_string())),
+        let fail = |reason| Frame::Fail { stream, reason: Box::new(reason) };
+        let frame = match end {
+            StreamEnd::Complete => Frame::End { stream },
+            StreamEnd::Failed(error) => fail(FailReason::Error(error)),
+            StreamEnd::Broken(reason) => fail(FailReason::Dropped(reason.to_string())),
         };
-        // Behind the data of the stream, so that it is the last word.
-        self.mux.out.behind_data(&frame);
-        self.mux.sender_over(stream);
+        // The end frame must not overtake the stream's data.
+        self.mux.write_queue.push_after_data(&frame);
+        self.mux.on_sender_closed(stream);
     }
 }
 
 #[derive(Debug)]
-struct Inbound {
+struct LinkFeedback {
     mux: Arc<Mux>,
     stream: StreamId,
 }
 
-impl Feedback for Inbound {
+impl ReceiverFeedback for LinkFeedback {
     fn credit(&self, amount: u32) {
-        self.mux.out.control(&Frame::Credit { stream: self.stream, amount });
+        self.mux.write_queue.push_control(&Frame::Credit { stream: self.stream, amount });
     }
 
     fn cancel(&self) {
-        self.mux.out.control(&Frame::Cancel { stream: self.stream });
+        self.mux.write_queue.push_control(&Frame::Cancel { stream: self.stream });
     }
 
     fn closed(&self) {
-        self.mux.reader_over(self.stream);
+        self.mux.on_receiver_closed(self.stream);
     }
 }
 
-/// Frames are far below 4 GiB; the limit table says so.
-fn room(len: usize) -> u32 {
+/// Frame limits keep `len` far below `u32::MAX`.
+fn permits_for(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

@@ -1,7 +1,7 @@
-//! The streams of one link by id: at which stage each is, and where its frames go.
+//! Per-link table of stream states, guarded by the lock in [`super::mux`].
 //!
-//! Lies under the one lock of [`super::mux`]. Never waits. Bounds: [`limits::STREAMS_PER_LINK_MAX`] streams (held by
-//! who inserts), and [`limits::LINK_UNREAD_BYTES`] unread in all of them together ([`Table::largest_unread`]).
+//! Callers enforce [`limits::MAX_STREAMS_PER_LINK`] on insertion.
+//! [`StreamTable::select_streams_to_abort`] keeps unread data below [`limits::LINK_UNREAD_BYTES`].
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -12,168 +12,165 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::mux::Ended;
+use super::mux::LinkExit;
 use super::mux::OpenError;
-use super::write_queue::Outgoing;
+use super::write_queue::WriteQueue;
 use crate::transport::stream::Context;
-use crate::transport::stream::Opened;
-use crate::transport::stream::receive_queue::Delivery;
-use crate::transport::stream::receive_queue::Inbox;
-use crate::transport::stream::send_credits::Lane;
-use crate::transport::wire::Closing;
+use crate::transport::stream::OpenedStream;
+use crate::transport::stream::receive_queue::DeliveryResult;
+use crate::transport::stream::receive_queue::ReceiveQueue;
+use crate::transport::stream::send_credits::SendCredits;
+use crate::transport::wire::CloseReason;
 use crate::transport::wire::StreamId;
 use crate::limits;
 
-pub(super) type Answer = oneshot::Sender<Result<Opened, OpenError>>;
+pub(super) type OpenResponseSender = oneshot::Sender<Result<OpenedStream, OpenError>>;
 pub(super) type Deadline = Option<tokio::time::Instant>;
 
-/// The other side broke the rules; the link cannot go on.
+/// A protocol violation by the peer. Fatal to the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("protocol violation: {0}")]
-pub(crate) struct Violation(pub(crate) &'static str);
+pub(crate) struct ProtocolViolation(pub(crate) &'static str);
 
-/// Unread bytes are counted anew each time this many have arrived, so they stay below the limit in between.
-const COUNT_EVERY: usize = limits::LINK_UNREAD_BYTES / 4;
+/// Unread data is recounted each time this many bytes have arrived.
+const RECOUNT_INTERVAL_BYTES: usize = limits::LINK_UNREAD_BYTES / 4;
 
-/// How far a stream has come.
-pub(super) enum Stage {
-    /// Opened by this side, not answered.
-    Asking(Box<Asking>),
-    /// Opened by the other side, not answered.
-    Asked,
+pub(super) enum StreamState {
+    /// Opened locally and waiting for the peer to accept.
+    PendingOutbound(Box<PendingOpen>),
+    /// Opened by the peer and waiting for the local handler to accept.
+    PendingInbound,
     Open,
 }
 
-/// What an opener has waiting.
-pub(super) struct Asking {
-    pub(super) answer: Answer,
+pub(super) struct PendingOpen {
+    pub(super) response_tx: OpenResponseSender,
     pub(super) context: Context,
     pub(super) deadline: Deadline,
 }
 
-pub(super) struct Entry {
-    pub(super) stage: Stage,
-    /// The reader's queue; none once that direction is over.
-    pub(super) inbox: Option<Arc<Inbox>>,
-    /// The sender's credits; none once that direction is over.
-    pub(super) lane: Option<Arc<Lane>>,
+pub(super) struct StreamEntry {
+    pub(super) state: StreamState,
+    /// `Some` while the inbound direction is open.
+    pub(super) queue: Option<Arc<ReceiveQueue>>,
+    /// `Some` while the outbound direction is open.
+    pub(super) credits: Option<Arc<SendCredits>>,
 }
 
-impl Entry {
-    pub(super) fn new(stage: Stage) -> Self {
-        Self { stage, inbox: None, lane: None }
+impl StreamEntry {
+    pub(super) fn new(state: StreamState) -> Self {
+        Self { state, queue: None, credits: None }
     }
 
-    fn is_over(&self) -> bool {
-        matches!(self.stage, Stage::Open) && self.inbox.is_none() && self.lane.is_none()
+    fn is_closed(&self) -> bool {
+        matches!(self.state, StreamState::Open) && self.queue.is_none() && self.credits.is_none()
     }
 }
 
-pub(super) struct Table {
-    pub(super) streams: HashMap<StreamId, Entry, StreamHashes>,
-    pub(super) next: StreamId,
-    pub(super) ended: Option<Ended>,
+pub(super) struct StreamTable {
+    pub(super) streams: HashMap<StreamId, StreamEntry, BuildStreamIdHasher>,
+    pub(super) next_id: StreamId,
+    pub(super) exit: Option<LinkExit>,
     /// Close with this reason as soon as there are no streams.
-    pub(super) retiring: Option<Closing>,
+    pub(super) pending_close: Option<CloseReason>,
     pub(super) empty_since: Instant,
-    /// Payload bytes that arrived since unread ones were counted.
-    arrived: usize,
+    bytes_since_recount: usize,
 }
 
-impl Table {
-    /// For a link whose own opens begin with the id `next`.
-    pub(super) fn new(next: StreamId, now: Instant) -> Self {
-        let streams = HashMap::with_hasher(StreamHashes(rand::random()));
-        Self { streams, next, ended: None, retiring: None, empty_since: now, arrived: 0 }
+impl StreamTable {
+    pub(super) fn new(next_id: StreamId, now: Instant) -> Self {
+        let streams = HashMap::with_hasher(BuildStreamIdHasher(rand::random()));
+        Self { streams, next_id, exit: None, pending_close: None, empty_since: now, bytes_since_recount: 0 }
     }
 
-    /// Hands a frame to its reader. True when unread bytes should be counted.
-    pub(super) fn deliver(&mut self, stream: StreamId, payload: Bytes) -> Result<bool, Violation> {
+    /// Queues a frame for its receiver. Returns whether unread data is due for a recount.
+    pub(super) fn deliver(&mut self, stream: StreamId, payload: Bytes) -> Result<bool, ProtocolViolation> {
         let Some(entry) = self.streams.get(&stream) else { return Ok(false) };
-        let Some(inbox) = &entry.inbox else {
-            // A reader that has gone has sent its cancel.
-            return if matches!(entry.stage, Stage::Open) {
+        let Some(queue) = &entry.queue else {
+            // Data can still be in flight after the receiver has sent `Cancel`.
+            return if matches!(entry.state, StreamState::Open) {
                 Ok(false)
             } else {
-                Err(Violation("data before an accept"))
+                Err(ProtocolViolation("data before an accept"))
             };
         };
         let len = payload.len();
-        if inbox.deliver(payload) == Delivery::Over {
-            return Err(Violation("more data than the window allows"));
+        if queue.deliver(payload) == DeliveryResult::WindowExceeded {
+            return Err(ProtocolViolation("more data than the window allows"));
         }
-        self.arrived += len;
-        Ok(self.arrived > COUNT_EVERY)
+        self.bytes_since_recount += len;
+        Ok(self.bytes_since_recount > RECOUNT_INTERVAL_BYTES)
     }
 
-    /// The reader of the other side gave credits back.
+    /// Applies credits returned by the peer.
     pub(super) fn credit(&self, stream: StreamId, amount: u32) {
-        if let Some(lane) = self.streams.get(&stream).and_then(|entry| entry.lane.as_ref()) {
-            lane.grant(amount);
+        if let Some(credits) = self.streams.get(&stream).and_then(|entry| entry.credits.as_ref()) {
+            credits.grant(amount);
         }
     }
 
-    /// Counts what lies unread. When that is near the link's limit: the streams that hold the most, as many as it takes
-    /// to be well below it again.
-    pub(super) fn largest_unread(&mut self) -> Vec<StreamId> {
-        self.arrived = 0;
-        let held = |(stream, entry): (&StreamId, &Entry)| entry.inbox.as_ref().map(|inbox| (inbox.held(), *stream));
-        let mut held: Vec<(usize, StreamId)> = self.streams.iter().filter_map(held).collect();
-        let mut total: usize = held.iter().map(|(bytes, _)| bytes).sum();
-        held.sort_unstable_by(|a, b| b.cmp(a));
-        // Until the next count a portion may arrive, and the frame that completes it.
-        let keep = limits::LINK_UNREAD_BYTES - COUNT_EVERY - limits::FRAME_PAYLOAD_MAX;
-        let mut too_much = Vec::new();
-        for (bytes, stream) in held {
-            if total <= keep {
+    /// Returns the streams to abort, largest backlog first, to bring unread data safely below the
+    /// link's limit.
+    pub(super) fn select_streams_to_abort(&mut self) -> Vec<StreamId> {
+        self.bytes_since_recount = 0;
+        let backlog = |(stream, entry): (&StreamId, &StreamEntry)| entry.queue.as_ref().map(|queue| (queue.unread_bytes(), *stream));
+        let mut backlogs: Vec<(usize, StreamId)> = self.streams.iter().filter_map(backlog).collect();
+        let mut total: usize = backlogs.iter().map(|(bytes, _)| bytes).sum();
+        backlogs.sort_unstable_by(|a, b| b.cmp(a));
+        // Leave headroom for one recount interval plus one frame.
+        let target_bytes = limits::LINK_UNREAD_BYTES - RECOUNT_INTERVAL_BYTES - limits::MAX_FRAME_PAYLOAD;
+        let mut victims = Vec::new();
+        for (bytes, stream) in backlogs {
+            if total <= target_bytes {
                 break;
             }
             total -= bytes;
-            too_much.push(stream);
+            victims.push(stream);
         }
-        too_much
+        victims
     }
 
-    pub(super) fn drop_if_over(&mut self, stream: StreamId, out: &Outgoing) {
-        if self.streams.get(&stream).is_some_and(Entry::is_over) {
+    pub(super) fn remove_if_closed(&mut self, stream: StreamId, write_queue: &WriteQueue) {
+        if self.streams.get(&stream).is_some_and(StreamEntry::is_closed) {
             self.streams.remove(&stream);
-            self.note_empty(out);
+            self.on_stream_removed(write_queue);
         }
     }
 
-    pub(super) fn note_empty(&mut self, out: &Outgoing) {
+    pub(super) fn on_stream_removed(&mut self, write_queue: &WriteQueue) {
         if self.streams.is_empty() {
             self.empty_since = Instant::now();
-            if let (None, Some(why)) = (&self.ended, self.retiring.clone()) {
-                self.say_goodbye(why, out);
+            if let (None, Some(reason)) = (&self.exit, self.pending_close.clone()) {
+                self.send_goodbye(reason, write_queue);
             }
         }
     }
 
-    pub(super) fn say_goodbye(&mut self, why: Closing, out: &Outgoing) {
-        self.ended = Some(Ended { reason: format!("closed by this side: {why:?}").into(), orderly: true });
-        out.goodbye(why);
+    pub(super) fn send_goodbye(&mut self, reason: CloseReason, write_queue: &WriteQueue) {
+        self.exit = Some(LinkExit { reason: format!("closed locally: {reason:?}").into(), graceful: true });
+        write_queue.push_goodbye(reason);
     }
 }
 
-/// Hashes stream ids with one multiplication and a key of this link, so that a peer cannot choose ids that collide.
+/// Folded-multiply hash with a random per-link key, so that a peer cannot choose colliding stream
+/// IDs.
 #[derive(Clone, Copy)]
-pub(super) struct StreamHashes(u64);
+pub(super) struct BuildStreamIdHasher(u64);
 
-pub(super) struct StreamHash {
+pub(super) struct StreamIdHasher {
     key: u64,
     hash: u64,
 }
 
-impl BuildHasher for StreamHashes {
-    type Hasher = StreamHash;
+impl BuildHasher for BuildStreamIdHasher {
+    type Hasher = StreamIdHasher;
 
-    fn build_hasher(&self) -> StreamHash {
-        StreamHash { key: self.0, hash: 0 }
+    fn build_hasher(&self) -> StreamIdHasher {
+        StreamIdHasher { key: self.0, hash: 0 }
     }
 }
 
-impl Hasher for StreamHash {
+impl Hasher for StreamIdHasher {
     fn finish(&self) -> u64 {
         self.hash
     }
@@ -183,8 +180,8 @@ impl Hasher for StreamHash {
     }
 
     fn write_u32(&mut self, id: u32) {
-        const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
-        let product = u128::from(self.key ^ self.hash.rotate_left(32) ^ u64::from(id)) * u128::from(ODD);
+        const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+        let product = u128::from(self.key ^ self.hash.rotate_left(32) ^ u64::from(id)) * u128::from(MULTIPLIER);
         #[allow(clippy::cast_possible_truncation)] // both halves are folded
         let folded = product as u64 ^ (product >> 64) as u64;
         self.hash = folded;
@@ -196,12 +193,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_in_a_row_spread_over_all_bits_of_their_hashes() {
+    fn sequential_ids_hash_uniformly() {
         for key in [0, 1, u64::MAX, 0x1234_5678_9abc_def0] {
-            let hashes = StreamHashes(key);
-            let seen: std::collections::HashSet<(u64, u64)> =
-                (0..4096u32).map(|n| hashes.hash_one(2 * n + 1)).map(|hash| (hash >> 57, hash & 0xfff)).collect();
-            assert!(seen.len() > 3800, "{key}: {}", seen.len());
+            let hasher = BuildStreamIdHasher(key);
+            let distinct: std::collections::HashSet<(u64, u64)> =
+                (0..4096u32).map(|n| hasher.hash_one(2 * n + 1)).map(|hash| (hash >> 57, hash & 0xfff)).collect();
+            assert!(distinct.len() > 3800, "{key}: {}", distinct.len());
         }
     }
 }

@@ -3,26 +3,27 @@
 use std::time::Duration;
 use crate::limits;
 
-/// Waits and periods of links.
+/// Timeouts and keepalive settings for links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timings {
-    /// A link without streams is closed after this long by the side that dialled it, after twice as long by the other.
-    pub link_idle: Duration,
-    /// A link with streams and nothing received for this long is pinged, and again after each such time.
-    pub ping_every: Duration,
-    /// A link with streams and nothing received for this long is broken. At least twice `ping_every`.
-    pub silence_max: Duration,
-    /// Longest TCP connect of a dial.
-    pub dial_max: Duration,
+pub struct LinkTimeouts {
+    /// Time after which the dialer closes a link without streams. The acceptor waits twice as long.
+    pub idle_timeout: Duration,
+    /// Interval between pings while a link has streams but receives no data.
+    pub ping_interval: Duration,
+    /// Time without inbound data after which a link with streams fails. At least twice
+    /// `ping_interval`.
+    pub keepalive_timeout: Duration,
+    /// TCP connect timeout.
+    pub dial_timeout: Duration,
 }
 
-impl Default for Timings {
+impl Default for LinkTimeouts {
     fn default() -> Self {
         Self {
-            link_idle: Duration::from_secs(60),
-            ping_every: Duration::from_secs(1),
-            silence_max: Duration::from_secs(5),
-            dial_max: limits::DIAL_TIME_MAX,
+            idle_timeout: Duration::from_secs(60),
+            ping_interval: Duration::from_secs(1),
+            keepalive_timeout: Duration::from_secs(5),
+            dial_timeout: limits::DIAL_TIMEOUT,
         }
     }
 }

@@ -1,10 +1,8 @@
-//! What waits for the writer of one link: already encoded, control ahead of data.
+//! Queue of encoded frames for a link's writer. Control frames have priority over data.
 //!
-//! Filled by everybody who sends on the link, under one short lock in which the frame is copied; emptied by
-//! [`super::io`], a batch at a time, while the next one fills up. A payload of [`LARGE`] or more is not copied but kept
-//! beside. The writer is woken only when it sleeps; while it lets frames gather, only by the one that makes
-//! them enough. Bounds: data by the room its senders reserved (see
-//! [`super::mux`]), control by [`limits::LINK_CONTROL_BYTES`]. After a goodbye nothing is taken any more.
+//! Senders encode frames under a short lock, and [`super::io`] drains them in batches. Data is
+//! bounded by the capacity that senders reserve in [`super::mux`], and control frames by
+//! [`limits::LINK_CONTROL_BYTES`]. Frames queued after `Goodbye` are dropped.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -18,64 +16,62 @@ use std::task::Waker;
 use bytes::Bytes;
 use bytes::BytesMut;
 
-use crate::transport::wire::Closing;
+use crate::transport::wire::CloseReason;
 use crate::transport::wire::Frame;
 use crate::transport::wire::StreamId;
-use crate::transport::wire::encode_data_head;
-use crate::transport::wire::encode_head;
+use crate::transport::wire::encode_data_header;
+use crate::transport::wire::encode_header;
 use crate::limits;
 
-/// Payloads from this size on are not copied next to others.
-const LARGE: usize = 8 << 10;
-/// What small frames may still fill once replies are refused.
-const CONTROL_SLACK: usize = 1 << 20;
-/// Buffers that are used again.
-const SPARES: usize = 2;
+/// Payloads of at least this size are queued without copying.
+const ZERO_COPY_THRESHOLD: usize = 8 << 10;
+/// Capacity kept for small control frames once opens and accepts are being rejected.
+const CONTROL_HEADROOM: usize = 1 << 20;
+const MAX_SPARE_BUFFERS: usize = 2;
 
-pub(super) struct Outgoing {
+pub(super) struct WriteQueue {
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    control: Pile,
-    data: Pile,
-    /// Bytes of control frames that wait or are being written, reserved ones not counted.
+    control: FrameBuffer,
+    data: FrameBuffer,
+    /// Control bytes queued or being written, excluding reserved payload bytes.
     control_bytes: usize,
-    goodbye: Option<Closing>,
-    /// Nothing is taken any more.
+    goodbye: Option<CloseReason>,
     closed: bool,
-    overrun: bool,
+    overflowed: bool,
     waker: Option<Waker>,
-    /// The writer lets this many frames gather.
-    gathers: usize,
-    /// Queued since the writer took what there was.
+    /// Number of queued frames at which the writer is woken.
+    wake_threshold: usize,
+    /// Frames queued since the last batch.
     frames: usize,
     spares: Vec<BytesMut>,
 }
 
-/// Frames in order, as the bytes that they are on the wire.
+/// A FIFO of encoded frames.
 #[derive(Default)]
-struct Pile {
-    full: VecDeque<Piece>,
-    open: BytesMut,
-    /// Reserved for what is in `open`.
-    room: usize,
+struct FrameBuffer {
+    sealed: VecDeque<Chunk>,
+    current: BytesMut,
+    /// Write capacity reserved for the payloads in `current`.
+    reserved_bytes: usize,
 }
 
-struct Piece {
-    bytes: Content,
-    room: usize,
+struct Chunk {
+    bytes: ChunkData,
+    reserved_bytes: usize,
 }
 
-enum Content {
-    /// Whole frames, the last one perhaps without its payload.
+enum ChunkData {
+    /// Encoded frames. The last frame's payload may be in the next chunk.
     Frames(BytesMut),
-    /// The payload of the frame before.
+    /// Zero-copy payload of the preceding frame.
     Payload(Bytes),
 }
 
-impl Content {
+impl ChunkData {
     fn as_slice(&self) -> &[u8] {
         match self {
             Self::Frames(bytes) => bytes,
@@ -84,29 +80,29 @@ impl Content {
     }
 }
 
-/// What the writer takes at one time. Its allocation is used again.
+/// Chunks for one coalesced write. Reused across writes.
 #[derive(Default)]
-pub(super) struct Batch {
-    pieces: Vec<Piece>,
+pub(super) struct WriteBatch {
+    chunks: Vec<Chunk>,
     bytes: usize,
-    /// Of [`State::control_bytes`].
-    control: usize,
-    /// Queued since the batch before.
+    /// This batch's share of [`State::control_bytes`].
+    control_bytes: usize,
+    /// Frames queued since the previous batch.
     pub(super) frames: usize,
-    /// Nothing follows.
-    pub(super) last: bool,
+    /// The batch ends with `Goodbye`.
+    pub(super) is_final: bool,
 }
 
-impl Batch {
-    /// The bytes from `from` on, in at most as many slices as `slices` holds.
-    pub(super) fn slices<'a>(&'a self, mut from: usize, slices: &mut Vec<IoSlice<'a>>) {
+impl WriteBatch {
+    /// Fills `slices`, up to its capacity, with the bytes starting at `offset`.
+    pub(super) fn slices<'a>(&'a self, mut offset: usize, slices: &mut Vec<IoSlice<'a>>) {
         slices.clear();
-        for piece in &self.pieces {
-            let bytes = piece.bytes.as_slice();
-            if from < bytes.len() && slices.len() < slices.capacity() {
-                slices.push(IoSlice::new(&bytes[from..]));
+        for chunk in &self.chunks {
+            let bytes = chunk.bytes.as_slice();
+            if offset < bytes.len() && slices.len() < slices.capacity() {
+                slices.push(IoSlice::new(&bytes[offset..]));
             }
-            from = from.saturating_sub(bytes.len());
+            offset = offset.saturating_sub(bytes.len());
         }
     }
 
@@ -115,78 +111,77 @@ impl Batch {
     }
 }
 
-impl Outgoing {
+impl WriteQueue {
     pub(super) fn new() -> Self {
         Self { state: Mutex::default() }
     }
 
-    /// Queues one frame of a stream, whose sender has reserved `room`.
-    pub(super) fn data(&self, stream: StreamId, payload: Bytes, room: usize) {
+    /// Queues a data frame. The caller must already have reserved capacity.
+    pub(super) fn push_data(&self, stream: StreamId, payload: Bytes, reserved_bytes: usize) {
         let mut state = self.lock();
-        if state.takes_none() {
+        if state.is_closed() {
             return;
         }
-        encode_data_head(stream, payload.len(), &mut state.data.open);
-        state.data.payload(payload, room);
-        state.wake();
+        encode_data_header(stream, payload.len(), &mut state.data.current);
+        state.data.push_payload(payload, reserved_bytes);
+        state.on_frame_queued();
     }
 
-    /// Queues a frame behind all data.
-    pub(super) fn behind_data(&self, frame: &Frame) {
+    pub(super) fn push_after_data(&self, frame: &Frame) {
         let mut state = self.lock();
-        if !state.takes_none() {
-            state.data.frame(frame, 0);
-            state.wake();
+        if !state.is_closed() {
+            state.data.push_frame(frame, 0);
+            state.on_frame_queued();
         }
     }
 
-    /// Queues a control frame, of which `room` bytes are reserved, unless too many wait.
+    /// Queues a control frame, or returns `false` if the control queue is full.
     #[must_use]
-    pub(super) fn try_control(&self, frame: &Frame, room: usize) -> bool {
+    pub(super) fn try_push_control(&self, frame: &Frame, reserved_bytes: usize) -> bool {
         let mut state = self.lock();
-        if state.takes_none() {
+        if state.is_closed() {
             return true;
         }
         let payload = match frame {
             Frame::Accept { reply, .. } => reply.len(),
             _ => 0,
         };
-        if state.control_bytes + payload > limits::LINK_CONTROL_BYTES - CONTROL_SLACK {
+        if state.control_bytes + payload > limits::LINK_CONTROL_BYTES - CONTROL_HEADROOM {
             return false;
         }
-        let bytes = state.control.frame(frame, room);
-        state.control_bytes += bytes - room;
-        state.wake();
+        let bytes = state.control.push_frame(frame, reserved_bytes);
+        state.control_bytes += bytes - reserved_bytes;
+        state.on_frame_queued();
         true
     }
 
-    /// Queues a small control frame. When there is no room even for that, the link is overrun.
-    pub(super) fn control(&self, frame: &Frame) {
+    /// Queues a small control frame, or marks the queue as overflowed if the headroom is exhausted.
+    pub(super) fn push_control(&self, frame: &Frame) {
         let mut state = self.lock();
-        if state.takes_none() {
+        if state.is_closed() {
             return;
         }
-        if state.control_bytes > limits::LINK_CONTROL_BYTES - limits::FRAME_HEADER_MAX {
-            state.overrun = true;
+        if state.control_bytes > limits::LINK_CONTROL_BYTES - limits::MAX_FRAME_HEADER {
+            state.overflowed = true;
             return;
         }
-        state.control_bytes += state.control.frame(frame, 0);
-        state.wake();
+        state.control_bytes += state.control.push_frame(frame, 0);
+        state.on_frame_queued();
     }
 
-    /// The other side asks for more and more and takes none of the answers.
-    pub(super) fn is_overrun(&self) -> bool {
-        self.lock().overrun
+    /// Returns whether the control queue overflowed because the peer is not reading.
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.lock().overflowed
     }
 
-    /// Says goodbye behind everything that waits; takes nothing more.
-    pub(super) fn goodbye(&self, why: Closing) {
+    /// Queues `Goodbye` after all pending frames and closes the queue.
+    pub(super) fn push_goodbye(&self, reason: CloseReason) {
         let mut state = self.lock();
-        state.goodbye.get_or_insert(why);
-        state.wake();
+        state.goodbye.get_or_insert(reason);
+        state.on_frame_queued();
     }
 
-    /// Drops what waits; takes nothing more.
+    /// Closes the queue and discards pending frames.
     pub(super) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
@@ -202,53 +197,54 @@ impl Outgoing {
         if !idle {
             return Poll::Ready(());
         }
-        state.wakes(cx);
+        state.register_waker(cx);
         Poll::Pending
     }
 
-    /// The writer is woken when so many frames wait, or so much that it fills a write.
-    pub(super) fn gather(&self, frames: usize, cx: &Context<'_>) {
+    /// Wakes the writer once `frames` frames are queued or a data chunk is sealed.
+    pub(super) fn set_wake_threshold(&self, frames: usize, cx: &Context<'_>) {
         let mut state = self.lock();
-        state.gathers = frames;
-        state.wakes(cx);
+        state.wake_threshold = frames;
+        state.register_waker(cx);
     }
 
-    /// Takes all control and then data, about [`limits::WRITE_COALESCE`] bytes; a goodbye when there is neither.
-    pub(super) fn take(&self, batch: &mut Batch) {
+    /// Moves about [`limits::WRITE_BATCH_BYTES`] into `batch`, control frames first. Appends a
+    /// pending `Goodbye` once both buffers are empty.
+    pub(super) fn fill_batch(&self, batch: &mut WriteBatch) {
         let mut state = self.lock();
-        (state.waker, state.gathers) = (None, 0);
+        (state.waker, state.wake_threshold) = (None, 0);
         batch.frames = std::mem::take(&mut state.frames);
         let State { control, data, spares, goodbye, .. } = &mut *state;
-        if control.take(batch, spares) {
-            batch.control = batch.bytes - batch.room();
-            data.take(batch, spares);
+        if control.drain_into(batch, spares) {
+            batch.control_bytes = batch.bytes - batch.reserved_bytes();
+            data.drain_into(batch, spares);
         } else {
-            batch.control = batch.bytes - batch.room();
+            batch.control_bytes = batch.bytes - batch.reserved_bytes();
         }
-        if let (true, Some(why)) = (control.is_empty() && data.is_empty(), goodbye.clone()) {
+        if let (true, Some(reason)) = (control.is_empty() && data.is_empty(), goodbye.clone()) {
             let mut bytes = BytesMut::new();
-            encode_head(&Frame::Goodbye(why), &mut bytes);
-            batch.push(Piece { bytes: Content::Frames(bytes), room: 0 });
-            batch.last = true;
+            encode_header(&Frame::Goodbye(reason), &mut bytes);
+            batch.push(Chunk { bytes: ChunkData::Frames(bytes), reserved_bytes: 0 });
+            batch.is_final = true;
         }
     }
 
-    /// A batch has been written: how many reserved bytes are free again.
-    pub(super) fn written(&self, batch: &mut Batch) -> usize {
+    /// Recycles a written batch and returns the number of reserved bytes to release.
+    pub(super) fn on_written(&self, batch: &mut WriteBatch) -> usize {
         let mut state = self.lock();
-        let room = batch.room();
-        state.control_bytes -= batch.control;
-        for piece in batch.pieces.drain(..) {
-            if let Content::Frames(mut bytes) = piece.bytes
-                && state.spares.len() < SPARES
-                && bytes.capacity() <= 2 * limits::WRITE_COALESCE
+        let reserved_bytes = batch.reserved_bytes();
+        state.control_bytes -= batch.control_bytes;
+        for chunk in batch.chunks.drain(..) {
+            if let ChunkData::Frames(mut bytes) = chunk.bytes
+                && state.spares.len() < MAX_SPARE_BUFFERS
+                && bytes.capacity() <= 2 * limits::WRITE_BATCH_BYTES
             {
                 bytes.clear();
                 state.spares.push(bytes);
             }
         }
-        (batch.bytes, batch.control) = (0, 0);
-        room
+        (batch.bytes, batch.control_bytes) = (0, 0);
+        reserved_bytes
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -261,94 +257,93 @@ impl Outgoing {
 }
 
 impl State {
-    fn takes_none(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.closed || self.goodbye.is_some()
     }
 
-    /// The writer sleeps.
-    fn wakes(&mut self, cx: &Context<'_>) {
+    fn register_waker(&mut self, cx: &Context<'_>) {
         match &mut self.waker {
             Some(waker) => waker.clone_from(cx.waker()),
             none => *none = Some(cx.waker().clone()),
         }
     }
 
-    /// A frame was queued.
-    fn wake(&mut self) {
+    fn on_frame_queued(&mut self) {
         self.frames += 1;
-        let enough = self.frames >= self.gathers || !self.data.full.is_empty();
-        if enough && let Some(waker) = self.waker.take() {
+        let batch_ready = self.frames >= self.wake_threshold || !self.data.sealed.is_empty();
+        if batch_ready && let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 }
 
-impl Pile {
+impl FrameBuffer {
     fn is_empty(&self) -> bool {
-        self.full.is_empty() && self.open.is_empty()
+        self.sealed.is_empty() && self.current.is_empty()
     }
 
-    /// Appends a frame; how many bytes it is.
-    fn frame(&mut self, frame: &Frame, room: usize) -> usize {
-        let before = self.open.len();
-        let payload = encode_head(frame, &mut self.open);
-        let head = self.open.len() - before;
+    /// Appends a frame and returns its encoded size.
+    fn push_frame(&mut self, push_frame: &Frame, reserved_bytes: usize) -> usize {
+        let before = self.current.len();
+        let payload = encode_header(push_frame, &mut self.current);
+        let header_len = self.current.len() - before;
         let payload = payload.unwrap_or_default();
-        let len = head + payload.len();
-        self.payload(payload, room);
+        let len = header_len + payload.len();
+        self.push_payload(payload, reserved_bytes);
         len
     }
 
-    /// Appends the payload of the frame whose head was appended last.
-    fn payload(&mut self, payload: Bytes, room: usize) {
-        if payload.len() < LARGE {
-            self.open.extend_from_slice(&payload);
-            self.room += room;
-            if self.open.len() >= limits::WRITE_COALESCE {
+    /// Appends the payload for the most recently appended header.
+    fn push_payload(&mut self, push_payload: Bytes, reserved_bytes: usize) {
+        if push_payload.len() < ZERO_COPY_THRESHOLD {
+            self.current.extend_from_slice(&push_payload);
+            self.reserved_bytes += reserved_bytes;
+            if self.current.len() >= limits::WRITE_BATCH_BYTES {
                 self.seal();
             }
         } else {
             self.seal();
-            self.full.push_back(Piece { bytes: Content::Payload(payload), room });
+            self.sealed.push_back(Chunk { bytes: ChunkData::Payload(push_payload), reserved_bytes });
         }
     }
 
     fn seal(&mut self) {
-        let piece =
-            Piece { bytes: Content::Frames(std::mem::take(&mut self.open)), room: std::mem::take(&mut self.room) };
-        self.full.push_back(piece);
+        let chunk =
+            Chunk { bytes: ChunkData::Frames(std::mem::take(&mut self.current)), reserved_bytes: std::mem::take(&mut self.reserved_bytes) };
+        self.sealed.push_back(chunk);
     }
 
-    /// Moves pieces to the batch until it is full; whether all were moved. Never parts a payload from its head.
-    fn take(&mut self, batch: &mut Batch, spares: &mut Vec<BytesMut>) -> bool {
-        while let Some(next) = self.full.front() {
-            if batch.bytes >= limits::WRITE_COALESCE && matches!(next.bytes, Content::Frames(_)) {
+    /// Moves chunks until `batch` is full, keeping each payload with its header. Returns whether
+    /// the buffer was emptied.
+    fn drain_into(&mut self, batch: &mut WriteBatch, spares: &mut Vec<BytesMut>) -> bool {
+        while let Some(next) = self.sealed.front() {
+            if batch.bytes >= limits::WRITE_BATCH_BYTES && matches!(next.bytes, ChunkData::Frames(_)) {
                 return false;
             }
-            if let Some(piece) = self.full.pop_front() {
-                batch.push(piece);
+            if let Some(chunk) = self.sealed.pop_front() {
+                batch.push(chunk);
             }
         }
-        if batch.bytes >= limits::WRITE_COALESCE && !self.open.is_empty() {
+        if batch.bytes >= limits::WRITE_BATCH_BYTES && !self.current.is_empty() {
             return false;
         }
-        if !self.open.is_empty() {
+        if !self.current.is_empty() {
             let next = spares.pop().unwrap_or_default();
-            let bytes = Content::Frames(std::mem::replace(&mut self.open, next));
-            batch.push(Piece { bytes, room: std::mem::take(&mut self.room) });
+            let bytes = ChunkData::Frames(std::mem::replace(&mut self.current, next));
+            batch.push(Chunk { bytes, reserved_bytes: std::mem::take(&mut self.reserved_bytes) });
         }
         true
     }
 }
 
-impl Batch {
-    fn push(&mut self, piece: Piece) {
-        self.bytes += piece.bytes.as_slice().len();
-        self.pieces.push(piece);
+impl WriteBatch {
+    fn push(&mut self, chunk: Chunk) {
+        self.bytes += chunk.bytes.as_slice().len();
+        self.chunks.push(chunk);
     }
 
-    fn room(&self) -> usize {
-        self.pieces.iter().map(|piece| piece.room).sum()
+    fn reserved_bytes(&self) -> usize {
+        self.chunks.iter().map(|chunk| chunk.reserved_bytes).sum()
     }
 }
 
@@ -357,99 +352,99 @@ mod tests {
     use super::*;
     use crate::transport::wire::Decoder;
 
-    /// Everything that is written, frame by frame, in batches.
-    fn batches(out: &Outgoing) -> Vec<Vec<Frame>> {
-        let (mut batch, mut seen) = (Batch::default(), Vec::new());
-        while out.poll_ready(&Context::from_waker(Waker::noop())).is_ready() && !batch.last {
-            out.take(&mut batch);
+    /// Drains the queue and decodes each batch.
+    fn drain_batches(queue: &WriteQueue) -> Vec<Vec<Frame>> {
+        let (mut batch, mut written) = (WriteBatch::default(), Vec::new());
+        while queue.poll_ready(&Context::from_waker(Waker::noop())).is_ready() && !batch.is_final {
+            queue.fill_batch(&mut batch);
             let mut decoder = Decoder::default();
-            let mut at = 0;
-            while at < batch.len() {
+            let mut offset = 0;
+            while offset < batch.len() {
                 let mut slices = Vec::with_capacity(2);
-                batch.slices(at, &mut slices);
+                batch.slices(offset, &mut slices);
                 for slice in &slices {
                     decoder.buffer().extend_from_slice(slice);
-                    at += slice.len();
+                    offset += slice.len();
                 }
             }
             let mut frames = Vec::new();
             while let Some(frame) = decoder.decode().unwrap() {
                 frames.push(frame);
             }
-            seen.push(frames);
-            out.written(&mut batch);
+            written.push(frames);
+            queue.on_written(&mut batch);
         }
-        seen
+        written
     }
 
     fn data(stream: StreamId, len: usize) -> Frame {
         Frame::Data { stream, payload: Bytes::from(vec![1; len]) }
     }
 
-    fn push(out: &Outgoing, frame: Frame) {
+    fn push(queue: &WriteQueue, frame: Frame) {
         match frame {
             Frame::Data { stream, payload } => {
-                let room = payload.len();
-                out.data(stream, payload, room);
+                let reserved_bytes = payload.len();
+                queue.push_data(stream, payload, reserved_bytes);
             }
-            other => out.control(&other),
+            other => queue.push_control(&other),
         }
     }
 
     #[test]
-    fn control_overtakes_data_and_all_come_whole_and_in_order() {
-        let out = Outgoing::new();
-        let large = data(1, 3 * limits::WRITE_COALESCE);
+    fn control_precedes_data_and_order_is_preserved() {
+        let queue = WriteQueue::new();
+        let large = data(1, 3 * limits::WRITE_BATCH_BYTES);
         for frame in
-            [data(1, 3), large.clone(), data(1, LARGE), data(2, 0), Frame::Ping(1), Frame::Cancel { stream: 9 }]
+            [data(1, 3), large.clone(), data(1, ZERO_COPY_THRESHOLD), data(2, 0), Frame::Ping(1), Frame::Cancel { stream: 9 }]
         {
-            push(&out, frame);
+            push(&queue, frame);
         }
-        out.behind_data(&Frame::End { stream: 2 });
-        let seen = batches(&out);
-        assert_eq!(seen[0], [Frame::Ping(1), Frame::Cancel { stream: 9 }, data(1, 3), large]);
-        let rest: Vec<Frame> = seen[1..].concat();
-        assert_eq!(rest, [data(1, LARGE), data(2, 0), Frame::End { stream: 2 }]);
+        queue.push_after_data(&Frame::End { stream: 2 });
+        let written = drain_batches(&queue);
+        assert_eq!(written[0], [Frame::Ping(1), Frame::Cancel { stream: 9 }, data(1, 3), large]);
+        let rest: Vec<Frame> = written[1..].concat();
+        assert_eq!(rest, [data(1, ZERO_COPY_THRESHOLD), data(2, 0), Frame::End { stream: 2 }]);
     }
 
     #[test]
-    fn control_that_comes_while_much_data_waits_is_in_the_next_batch() {
-        let out = Outgoing::new();
+    fn control_frame_skips_data_backlog() {
+        let queue = WriteQueue::new();
         for _ in 0..100 {
-            push(&out, data(1, 4000));
+            push(&queue, data(1, 4000));
         }
-        let mut batch = Batch::default();
-        out.take(&mut batch);
-        assert!(batch.len() < 2 * limits::WRITE_COALESCE);
-        let room = out.written(&mut batch);
-        assert!((60_000..80_000).contains(&room), "{room}");
-        push(&out, Frame::Ping(7));
-        assert_eq!(batches(&out)[0][0], Frame::Ping(7));
+        let mut batch = WriteBatch::default();
+        queue.fill_batch(&mut batch);
+        assert!(batch.len() < 2 * limits::WRITE_BATCH_BYTES);
+        let reserved_bytes = queue.on_written(&mut batch);
+        assert!((60_000..80_000).contains(&reserved_bytes), "{reserved_bytes}");
+        push(&queue, Frame::Ping(7));
+        assert_eq!(drain_batches(&queue)[0][0], Frame::Ping(7));
     }
 
     #[test]
-    fn a_goodbye_comes_behind_everything_and_nothing_follows() {
-        let out = Outgoing::new();
-        push(&out, data(1, 3));
-        out.goodbye(Closing::Idle);
-        push(&out, Frame::Ping(1));
-        push(&out, data(1, 3));
-        assert_eq!(batches(&out).concat(), [data(1, 3), Frame::Goodbye(Closing::Idle)]);
+    fn goodbye_is_the_final_frame() {
+        let queue = WriteQueue::new();
+        push(&queue, data(1, 3));
+        queue.push_goodbye(CloseReason::Idle);
+        push(&queue, Frame::Ping(1));
+        push(&queue, data(1, 3));
+        assert_eq!(drain_batches(&queue).concat(), [data(1, 3), Frame::Goodbye(CloseReason::Idle)]);
     }
 
     #[test]
-    fn control_that_nobody_takes_is_bounded() {
-        let out = Outgoing::new();
+    fn control_queue_is_bounded() {
+        let queue = WriteQueue::new();
         let reply = Bytes::from(vec![0; 1 << 20]);
         let accept = |stream| Frame::Accept { stream, reply: reply.clone() };
-        let taken = (0..100).take_while(|stream| out.try_control(&accept(*stream), 0)).count();
-        assert!((20..32).contains(&taken), "{taken}");
+        let accepted = (0..100).take_while(|stream| queue.try_push_control(&accept(*stream), 0)).count();
+        assert!((20..32).contains(&accepted), "{accepted}");
         for n in 0..1_000_000 {
-            out.control(&Frame::Pong(n));
+            queue.push_control(&Frame::Pong(n));
         }
-        assert!(out.is_overrun());
-        assert!(out.lock().control_bytes <= limits::LINK_CONTROL_BYTES);
-        batches(&out);
-        assert_eq!(out.lock().control_bytes, 0);
+        assert!(queue.has_overflowed());
+        assert!(queue.lock().control_bytes <= limits::LINK_CONTROL_BYTES);
+        drain_batches(&queue);
+        assert_eq!(queue.lock().control_bytes, 0);
     }
 }

@@ -1,4 +1,4 @@
-//! What a node answers to: endpoint names and their handlers.
+//! Registry of stream endpoints and their handlers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,36 +9,37 @@ use starling_ids::EndpointName;
 use starling_ids::NodeId;
 
 use super::Context;
-use super::Fault;
-use super::FaultKind;
+use super::RpcError;
+use super::RpcErrorKind;
 use super::StreamRx;
 use super::StreamTx;
 use starling_ids::suggest;
 
-/// Answers streams of one endpoint. Called on the runtime; must not block.
+/// Handles streams for an endpoint. Runs on the async runtime and must not block.
 pub trait StreamHandler: Send + Sync + 'static {
-    /// Takes one stream. Dropping `incoming` unanswered rejects it as [`super::FaultKind::Internal`].
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()>;
+    /// Handles one stream. Dropping `incoming` without responding rejects it as
+    /// [`super::RpcErrorKind::Internal`].
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()>;
 }
 
-/// A stream that wants in.
+/// An inbound stream waiting to be accepted or rejected.
 #[derive(Debug)]
-pub struct Incoming {
-    /// Who opened it; the node itself for local streams.
+pub struct IncomingStream {
+    /// Node that opened the stream, which may be the local node.
     pub peer: NodeId,
-    /// Request, deadline, tenant, priority.
+    /// Request ID, deadline, tenant and priority.
     pub context: Context,
-    /// The first body.
+    /// Initial request body.
     pub body: Bytes,
-    /// Says yes or no.
+    /// Accepts or rejects the stream.
     pub acceptor: Acceptor,
 }
 
-type Answer = Box<dyn FnOnce(Result<Bytes, Fault>) -> Option<(StreamTx, StreamRx)> + Send>;
+type RespondFn = Box<dyn FnOnce(Result<Bytes, RpcError>) -> Option<(StreamTx, StreamRx)> + Send>;
 
-/// The one answer to an [`Incoming`]. Built by the link (remote) or the local opener.
+/// One-shot responder for an [`IncomingStream`].
 pub struct Acceptor {
-    answer: Option<Answer>,
+    respond: Option<RespondFn>,
 }
 
 impl std::fmt::Debug for Acceptor {
@@ -48,30 +49,32 @@ impl std::fmt::Debug for Acceptor {
 }
 
 impl Acceptor {
-    /// `answer` gets the verdict once; it returns both halves when the verdict was yes and the opener still waits.
+    /// `respond` returns the stream halves if the stream is accepted and the client is still
+    /// waiting.
     pub(crate) fn new(
-        answer: impl FnOnce(Result<Bytes, Fault>) -> Option<(StreamTx, StreamRx)> + Send + 'static,
+        respond: impl FnOnce(Result<Bytes, RpcError>) -> Option<(StreamTx, StreamRx)> + Send + 'static,
     ) -> Self {
-        Self { answer: Some(Box::new(answer)) }
+        Self { respond: Some(Box::new(respond)) }
     }
 
-    /// Accepts with a reply body. `None` when the opener is gone already.
+    /// Accepts the stream with a reply body. Returns `None` if the client is gone or the reply
+    /// cannot be sent.
     pub fn accept(mut self, reply: Bytes) -> Option<(StreamTx, StreamRx)> {
-        self.answer.take().and_then(|answer| answer(Ok(reply)))
+        self.respond.take().and_then(|respond| respond(Ok(reply)))
     }
 
-    /// Rejects with a reason.
-    pub fn reject(mut self, fault: Fault) {
-        if let Some(answer) = self.answer.take() {
-            answer(Err(fault));
+    /// Rejects the stream with `error`.
+    pub fn reject(mut self, error: RpcError) {
+        if let Some(respond) = self.respond.take() {
+            respond(Err(error));
         }
     }
 }
 
 impl Drop for Acceptor {
     fn drop(&mut self) {
-        if let Some(answer) = self.answer.take() {
-            answer(Err(Fault::new(FaultKind::Internal, "the handler dropped the stream without an answer")));
+        if let Some(respond) = self.respond.take() {
+            respond(Err(RpcError::new(RpcErrorKind::Internal, "handler dropped the stream without responding")));
         }
     }
 }
@@ -94,38 +97,38 @@ impl Endpoints {
         self.write().insert(name, handler);
     }
 
-    /// Registers a handler under a name that is free; false when it is not.
-    pub fn claim(&self, name: EndpointName, handler: Arc<dyn StreamHandler>) -> bool {
+    /// Registers a handler, or returns `false` if the name is in use.
+    pub fn try_serve(&self, name: EndpointName, handler: Arc<dyn StreamHandler>) -> bool {
         match self.write().entry(name) {
             std::collections::hash_map::Entry::Occupied(_) => false,
-            std::collections::hash_map::Entry::Vacant(free) => {
-                free.insert(handler);
+            std::collections::hash_map::Entry::Vacant(entry) => {
+                entry.insert(handler);
                 true
             }
         }
     }
 
-    /// Takes a handler away; later opens are rejected as not found.
+    /// Unregisters a handler. Later opens fail with `NotFound`.
     pub fn remove(&self, name: &EndpointName) {
         self.write().remove(name);
     }
 
-    /// The handler of a name.
+    /// Returns the handler for `name`.
     #[must_use]
     pub fn get(&self, name: &EndpointName) -> Option<Arc<dyn StreamHandler>> {
         self.table.read().unwrap_or_else(std::sync::PoisonError::into_inner).get(name).cloned()
     }
 
-    /// The answer to an open of an endpoint that nobody serves: names that it may have meant, of the same namespace.
+    /// Builds the error for an unknown endpoint, suggesting similar names from the same namespace.
     #[must_use]
-    pub fn not_found(&self, name: &EndpointName) -> Fault {
+    pub fn not_found(&self, name: &EndpointName) -> RpcError {
         let table = self.table.read().unwrap_or_else(std::sync::PoisonError::into_inner);
         let namespace = |name: &EndpointName| name.as_str().split('/').next().map(str::to_owned);
-        let wanted = namespace(name);
-        let names = table.keys().filter(|known| namespace(known) == wanted).map(EndpointName::as_str);
+        let requested = namespace(name);
+        let names = table.keys().filter(|candidate| namespace(candidate) == requested).map(EndpointName::as_str);
         let hint =
-            if wanted.as_deref() == Some("starling") { String::new() } else { suggest::hint(name.as_str(), names, "") };
-        Fault::new(FaultKind::NotFound, format!("no endpoint {name} on this node{hint}"))
+            if requested.as_deref() == Some("starling") { String::new() } else { suggest::hint(name.as_str(), names, "") };
+        RpcError::new(RpcErrorKind::NotFound, format!("no endpoint {name} on this node{hint}"))
     }
 
     fn write(&self) -> std::sync::RwLockWriteGuard<'_, HashMap<EndpointName, Arc<dyn StreamHandler>>> {

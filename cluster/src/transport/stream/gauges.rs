@@ -1,6 +1,4 @@
-//! The numbers of one open stream, given back when its halves are dropped.
-//!
-//! Built with a stream, held by its halves. Gauges reach zero at rest whatever way the stream ended.
+//! RAII guards that return stream gauges to zero however a stream ends.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -11,7 +9,7 @@ use starling_metrics::Metric;
 
 use super::Context;
 
-/// Counts one stream as open while one of its halves lives.
+/// Counts a stream as open until both halves are dropped.
 pub(crate) struct OpenGuard(Gauge);
 
 impl std::fmt::Debug for OpenGuard {
@@ -35,49 +33,49 @@ impl Drop for OpenGuard {
     }
 }
 
-/// Counts the window bytes that one sender has taken and that were not given back yet. Subscriptions are not counted.
-pub(crate) struct CreditCount {
+/// Tracks a sender's outstanding credits in bytes. Subscriptions are excluded.
+pub(crate) struct CreditGauge {
     gauge: Option<Gauge>,
     outstanding: AtomicI64,
 }
 
-impl std::fmt::Debug for CreditCount {
+impl std::fmt::Debug for CreditGauge {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "CreditCount({})", self.outstanding.load(Ordering::Relaxed))
+        write!(f, "CreditGauge({})", self.outstanding.load(Ordering::Relaxed))
     }
 }
 
-impl CreditCount {
+impl CreditGauge {
     pub(crate) fn new(context: &Context) -> Self {
-        let gauge = (!context.subscription).then(|| metrics::gauge!(Metric::StreamCreditsOut.name()));
+        let gauge = (!context.subscription).then(|| metrics::gauge!(Metric::StreamCreditBytesOutstanding.name()));
         Self { gauge, outstanding: AtomicI64::new(0) }
     }
 
-    #[allow(clippy::cast_precision_loss)] // a window at most
-    pub(crate) fn sent(&self, amount: usize) {
+    #[allow(clippy::cast_precision_loss)] // bounded by the window size
+    pub(crate) fn record_sent(&self, amount: usize) {
         if let Some(gauge) = &self.gauge {
             self.outstanding.fetch_add(i64::try_from(amount).unwrap_or(i64::MAX), Ordering::Relaxed);
             gauge.increment(amount as f64);
         }
     }
 
-    /// Credits that come after the sender has gone were given back by [`Self::sender_gone`] already.
-    pub(crate) fn credited(&self, amount: usize) {
+    /// Saturates at zero because credits can arrive after [`Self::release_all`].
+    pub(crate) fn record_credit(&self, amount: usize) {
         if self.gauge.is_none() {
             return;
         }
         let amount = i64::try_from(amount).unwrap_or(i64::MAX);
-        let less = |out: i64| Some((out - amount).max(0));
-        let before = self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
-        self.give_back(before.unwrap_or(0).min(amount));
+        let subtract = |outstanding: i64| Some((outstanding - amount).max(0));
+        let previous = self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+        self.release(previous.unwrap_or(0).min(amount));
     }
 
-    pub(crate) fn sender_gone(&self) {
-        self.give_back(self.outstanding.swap(0, Ordering::Relaxed));
+    pub(crate) fn release_all(&self) {
+        self.release(self.outstanding.swap(0, Ordering::Relaxed));
     }
 
-    #[allow(clippy::cast_precision_loss)] // a window at most
-    fn give_back(&self, amount: i64) {
+    #[allow(clippy::cast_precision_loss)] // bounded by the window size
+    fn release(&self, amount: i64) {
         if let Some(gauge) = &self.gauge
             && amount > 0
         {
@@ -86,8 +84,8 @@ impl CreditCount {
     }
 }
 
-impl Drop for CreditCount {
+impl Drop for CreditGauge {
     fn drop(&mut self) {
-        self.sender_gone();
+        self.release_all();
     }
 }

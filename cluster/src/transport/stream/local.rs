@@ -1,7 +1,4 @@
-//! Streams inside one process: two bounded channels with the semantics of a link and no serialization.
-//!
-//! Called by [`crate::mesh::Mesh::open`] when the node addressed is this one. The handler's future runs in
-//! the node's task set, never detached. Bounds: a window a direction ([`super::window`]).
+//! In-process streams with the same flow control as remote streams and no serialization.
 
 use std::sync::Arc;
 
@@ -16,30 +13,30 @@ use tokio::time::Instant;
 use super::Acceptor;
 use super::Context;
 use super::Endpoints;
-use super::Fault;
-use super::FaultKind;
-use super::Incoming;
-use super::Opened;
+use super::RpcError;
+use super::RpcErrorKind;
+use super::IncomingStream;
+use super::OpenedStream;
 use super::StreamError;
 use super::StreamRx;
 use super::StreamTx;
-use super::sender::Outlet;
+use super::sender::FrameSink;
 use super::gauges::OpenGuard;
-use super::receive_queue::Inbox;
-use super::receive_queue::Last;
-use super::send_credits::Lane;
-use super::receiver::Feedback;
-use super::window::Window;
-use crate::supervision::Tasks;
-use crate::limits::FRAME_PAYLOAD_MAX;
+use super::receive_queue::ReceiveQueue;
+use super::receive_queue::StreamEnd;
+use super::send_credits::SendCredits;
+use super::receiver::ReceiverFeedback;
+use super::window::FlowWindow;
+use crate::supervision::TaskSpawner;
+use crate::limits::MAX_FRAME_PAYLOAD;
 
-/// One direction seen from its sender: straight into the reader's queue.
+/// Writes directly to the receiver's queue.
 #[derive(Debug)]
-struct Direct(Arc<Inbox>);
+struct LocalSink(Arc<ReceiveQueue>);
 
-impl Outlet for Direct {
-    fn frame_max(&self) -> usize {
-        FRAME_PAYLOAD_MAX
+impl FrameSink for LocalSink {
+    fn max_payload(&self) -> usize {
+        MAX_FRAME_PAYLOAD
     }
 
     fn reserve(&self, _len: usize) -> BoxFuture<'_, Result<(), StreamError>> {
@@ -51,20 +48,20 @@ impl Outlet for Direct {
     }
 
     fn push(&self, frame: Bytes) {
-        // Never over the window, because the lane has the same one; dropped when the reader is gone.
+        // Both sides use the same window, so delivery fails only if the receiver is closed.
         self.0.deliver(frame);
     }
 
-    fn finish(&self, last: Last) {
-        self.0.finish(last);
+    fn finish(&self, end: StreamEnd) {
+        self.0.finish(end);
     }
 }
 
-/// One direction seen from its reader.
+/// Applies credits and cancellation directly to the sender.
 #[derive(Debug)]
-struct Back(Arc<Lane>);
+struct LocalFeedback(Arc<SendCredits>);
 
-impl Feedback for Back {
+impl ReceiverFeedback for LocalFeedback {
     fn credit(&self, amount: u32) {
         self.0.grant(amount);
     }
@@ -76,54 +73,53 @@ impl Feedback for Back {
     fn closed(&self) {}
 }
 
-fn pair(context: &Context, deadline: Option<Instant>) -> ((StreamTx, StreamRx), (StreamTx, StreamRx)) {
-    let (near_open, far_open) = (OpenGuard::new(context), OpenGuard::new(context));
-    let (near_lane, far_lane) = (Lane::new(context, Window::OURS), Lane::new(context, Window::OURS));
-    let (to_far, to_near) = (Inbox::new(), Inbox::new());
-    let near = (
-        StreamTx::new(Arc::new(Direct(to_far.clone())), near_lane.clone(), deadline, near_open.clone()),
-        StreamRx::new(to_near.clone(), Arc::new(Back(far_lane.clone())), deadline, near_open)
-            .with_default_inactivity(context),
+fn stream_pair(context: &Context, deadline: Option<Instant>) -> ((StreamTx, StreamRx), (StreamTx, StreamRx)) {
+    let (client_guard, server_guard) = (OpenGuard::new(context), OpenGuard::new(context));
+    let (client_credits, server_credits) = (SendCredits::new(context, FlowWindow::LOCAL), SendCredits::new(context, FlowWindow::LOCAL));
+    let (to_server, to_client) = (ReceiveQueue::new(), ReceiveQueue::new());
+    let client = (
+        StreamTx::new(Arc::new(LocalSink(to_server.clone())), client_credits.clone(), deadline, client_guard.clone()),
+        StreamRx::new(to_client.clone(), Arc::new(LocalFeedback(server_credits.clone())), deadline, client_guard)
+            .with_default_inactivity_timeout(context),
     );
-    let far = (
-        StreamTx::new(Arc::new(Direct(to_near)), far_lane, deadline, far_open.clone()),
-        StreamRx::new(to_far, Arc::new(Back(near_lane)), deadline, far_open),
+    let server = (
+        StreamTx::new(Arc::new(LocalSink(to_client)), server_credits, deadline, server_guard.clone()),
+        StreamRx::new(to_server, Arc::new(LocalFeedback(client_credits)), deadline, server_guard),
     );
-    (near, far)
+    (client, server)
 }
 
 /// Opens a stream to an endpoint of this node.
 pub(crate) async fn open(
     endpoints: &Endpoints,
-    tasks: &Tasks,
+    tasks: &TaskSpawner,
     node: &NodeId,
     endpoint: &EndpointName, context: Context, body: Bytes,
-) -> Result<Opened, StreamError> {
+) -> Result<OpenedStream, StreamError> {
     let Some(handler) = endpoints.get(endpoint) else {
         return Err(StreamError::Rejected(endpoints.not_found(endpoint)));
     };
     let (sender, receiver) = oneshot::channel();
-    let (for_pair, deadline) = (context.clone(), context.deadline());
-    let acceptor = Acceptor::new(move |verdict| match verdict {
+    let (stream_context, deadline) = (context.clone(), context.deadline());
+    let acceptor = Acceptor::new(move |decision| match decision {
         Ok(reply) => {
-            let ((tx, rx), far) = pair(&for_pair, deadline);
-            sender.send(Ok(Opened { reply, tx, rx })).is_ok().then_some(far)
+            let ((tx, rx), server) = stream_pair(&stream_context, deadline);
+            sender.send(Ok(OpenedStream { reply, tx, rx })).is_ok().then_some(server)
         }
-        Err(fault) => {
-            // An opener that has gone needs no reason.
-            sender.send(Err(StreamError::Rejected(fault))).ok();
+        Err(error) => {
+            sender.send(Err(StreamError::Rejected(error))).ok();
             None
         }
     });
-    let limit = context.answer_within();
-    let incoming = Incoming { peer: node.clone(), context, body, acceptor };
-    // The handler is entered inside the task: whatever it does, it cannot hurt the opener.
+    let timeout = context.open_timeout();
+    let incoming = IncomingStream { peer: node.clone(), context, body, acceptor };
+    // Call the handler inside the task to isolate the caller from panics.
     if !tasks.spawn(async move { handler.open(incoming).await }) {
-        return Err(StreamError::Rejected(Fault::new(FaultKind::Overloaded, "too many streams are being handled")));
+        return Err(StreamError::Rejected(RpcError::new(RpcErrorKind::Overloaded, "too many streams are being handled")));
     }
-    match tokio::time::timeout(limit, receiver).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(_)) => Err(StreamError::Broken("the handler vanished".to_owned())),
+    match tokio::time::timeout(timeout, receiver).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_)) => Err(StreamError::Broken("handler exited without responding".to_owned())),
         Err(_) => Err(StreamError::Deadline),
     }
 }

@@ -1,9 +1,9 @@
-//! Streams: the one way in which requests and answers travel, inside a process and between nodes.
+//! Bidirectional request streams with credit-based flow control.
 //!
-//! A stream is opened to an endpoint of a node in one incarnation, with a [`Context`] and a first body. The
-//! other side accepts it with a reply body or rejects it with a typed reason, before any data flows. Then
-//! both sides send frames under per-stream credits until each has ended. A stream that stops without an
-//! end is broken, never finished. Local streams are channels with the same semantics and no serialization.
+//! A client opens a stream to an endpoint with a [`Context`] and an initial body. The server
+//! accepts with a reply or rejects with an error before any data flows. Both sides then send frames
+//! until each ends its direction. A direction that stops without an explicit end is reported as
+//! broken. Local streams have the same semantics but skip serialization.
 
 pub(crate) mod sender;
 mod endpoints;
@@ -22,12 +22,12 @@ pub use sender::TrySendError;
 pub use super::context::Context;
 pub use endpoints::Acceptor;
 pub use endpoints::Endpoints;
-pub use endpoints::Incoming;
+pub use endpoints::IncomingStream;
 pub use endpoints::StreamHandler;
-pub use crate::error::Advice;
-pub use crate::error::Fault;
-pub use crate::error::FaultKind;
-pub use crate::error::Layer;
+pub use crate::error::RetryAdvice;
+pub use crate::error::RpcError;
+pub use crate::error::RpcErrorKind;
+pub use crate::error::ErrorLayer;
 pub use crate::error::StreamError;
 pub use receiver::StreamRx;
 pub use starling_ids::baggage::Baggage;
@@ -38,13 +38,13 @@ pub use crate::limits::STREAM_WINDOW_FRAMES;
 
 use bytes::Bytes;
 
-/// An accepted stream, seen from the side that opened it.
+/// Client side of an accepted stream.
 #[derive(Debug)]
-pub struct Opened {
-    /// The body the other side accepted with.
+pub struct OpenedStream {
+    /// Reply body sent by the server on accept.
     pub reply: Bytes,
-    /// Towards the other side.
+    /// Sends frames to the server.
     pub tx: StreamTx,
-    /// From the other side. Dropping it before its end cancels the stream.
+    /// Receives frames from the server. Dropping it early cancels the server's sender.
     pub rx: StreamRx,
 }

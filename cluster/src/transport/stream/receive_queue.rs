@@ -1,8 +1,7 @@
-//! The queue between a carrier and the reader of one direction, and what of the window lies in it.
+//! Receive queue and flow-control accounting for one stream direction.
 //!
-//! Filled by a link's reader or by the sender of a local stream, emptied by [`super::StreamRx`]. One short lock for each
-//! frame, one wake for as many frames as come before the reader runs. Bounds: the reader's window; a sender that
-//! sends more is told by [`Delivery::Over`]. Holds no memory while nothing lies in it.
+//! A link or local sender pushes frames and [`super::StreamRx`] pops them. The receive window
+//! bounds the queue. Wakeups are coalesced until the receiver runs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,120 +14,112 @@ use std::task::Waker;
 
 use bytes::Bytes;
 
-use super::Fault;
-use super::window::Window;
+use super::RpcError;
+use super::window::FlowWindow;
 use crate::limits;
 
-/// The last word on a direction.
+/// How a stream direction ended.
 #[derive(Debug)]
-pub(crate) enum Last {
-    /// All was sent.
-    End,
-    /// The sender, or this side for it, says why not.
-    Fail(Fault),
-    /// The sender or its carrier vanished.
+pub(crate) enum StreamEnd {
+    /// The sender finished normally.
+    Complete,
+    /// The sender reported an error, or the local link aborted the stream.
+    Failed(RpcError),
+    /// The sender was dropped or the link was lost.
     Broken(Arc<str>),
 }
 
-/// What became of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Delivery {
-    /// It lies in the queue.
-    Taken,
-    /// Nobody reads any more, or the last word was said; it is dropped.
-    Gone,
-    /// The window does not allow it.
-    Over,
+pub(crate) enum DeliveryResult {
+    Queued,
+    /// The queue is closed and the frame was dropped.
+    Closed,
+    WindowExceeded,
 }
 
-/// What a reader finds.
 #[derive(Debug)]
-pub(crate) enum Next {
-    /// A frame, and how much of the window is to be given back to the sender now, often nothing.
+pub(crate) enum QueueItem {
+    /// A frame and the credit to return to the sender, often zero.
     Frame(Bytes, u32),
-    /// Nothing more comes.
-    Last(Last),
+    End(StreamEnd),
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Inbox {
+pub(crate) struct ReceiveQueue {
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     frames: VecDeque<Bytes>,
-    last: Option<Last>,
-    /// Nothing is taken any more.
+    end: Option<StreamEnd>,
     closed: bool,
     waker: Option<Waker>,
-    /// Bytes of the frames in the queue.
-    held: usize,
-    /// Of the window: sent and not given back.
-    used: u32,
-    /// Of that: taken by the reader and not given back yet.
-    taken: u32,
-    /// By how much less than a portion the first giving back is.
-    early: u32,
+    unread_bytes: usize,
+    /// Credit spent by the sender and not yet returned.
+    window_used: u32,
+    /// The part of `window_used` that the receiver has consumed.
+    pending_credit: u32,
+    /// Amount by which the first credit update's threshold is lowered.
+    stagger: u32,
 }
 
-/// A queue that many frames made large is not kept when it is empty.
-const KEEP_FRAMES: usize = 8;
-/// In so many parts the first giving back is spread over streams: one for each small frame of a portion.
-const PARTS: u32 = limits::STREAM_WINDOW_FRAMES as u32 / 4;
+/// An empty queue with more capacity than this frees its allocation.
+const MAX_IDLE_CAPACITY: usize = 8;
+/// One step per minimum-cost frame in a credit update.
+const STAGGER_STEPS: u32 = limits::STREAM_WINDOW_FRAMES as u32 / 4;
 
-impl Inbox {
+impl ReceiveQueue {
     pub(crate) fn new() -> Arc<Self> {
         Arc::default()
     }
 
-    /// The same for one of many streams that one link carries: each gives back for the first time after another part of
-    /// a portion. Streams that began together and run at one rate would else all do so at the same time.
-    pub(crate) fn one_of_many(number: u32) -> Arc<Self> {
-        let inbox = Self::default();
-        inbox.lock().early = Window::OURS.portion() / PARTS * (number % PARTS);
-        Arc::new(inbox)
+    /// Creates a queue whose first credit update is offset by `index`. Otherwise streams that start
+    /// together at the same rate would send their updates in bursts.
+    pub(crate) fn staggered(index: u32) -> Arc<Self> {
+        let queue = Self::default();
+        queue.lock().stagger = FlowWindow::LOCAL.update_threshold() / STAGGER_STEPS * (index % STAGGER_STEPS);
+        Arc::new(queue)
     }
 
-    /// Takes one frame, in order.
-    pub(crate) fn deliver(&self, frame: Bytes) -> Delivery {
+    pub(crate) fn deliver(&self, frame: Bytes) -> DeliveryResult {
         let mut state = self.lock();
         if state.closed {
-            return Delivery::Gone;
+            return DeliveryResult::Closed;
         }
-        let used = state.used + Window::OURS.cost(frame.len());
-        if used > Window::OURS.size() {
-            return Delivery::Over;
+        let window_used = state.window_used + FlowWindow::LOCAL.cost(frame.len());
+        if window_used > FlowWindow::LOCAL.size() {
+            return DeliveryResult::WindowExceeded;
         }
-        state.used = used;
-        state.held += frame.len();
+        state.window_used = window_used;
+        state.unread_bytes += frame.len();
         state.frames.push_back(frame);
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
-        Delivery::Taken
+        DeliveryResult::Queued
     }
 
-    /// Says the last word, behind all frames. Only the first one counts.
-    pub(crate) fn finish(&self, last: Last) {
-        self.close(last, false);
+    /// Ends the stream after the buffered frames. Only the first end takes effect.
+    pub(crate) fn finish(&self, end: StreamEnd) {
+        self.close(end, false);
     }
 
-    /// Says the last word instead of the frames that lie unread.
-    pub(crate) fn cut(&self, last: Last) {
-        self.close(last, true);
+    /// Ends the stream and discards the buffered frames.
+    pub(crate) fn abort(&self, end: StreamEnd) {
+        self.close(end, true);
     }
 
-    fn close(&self, last: Last, cut: bool) {
+    fn close(&self, end: StreamEnd, discard_unread: bool) {
         let mut state = self.lock();
         if state.closed {
             return;
         }
         state.closed = true;
-        state.last = Some(last);
-        let dropped = if cut { state.drop_frames() } else { VecDeque::new() };
+        state.end = Some(end);
+        let dropped = if discard_unread { state.drop_frames() } else { VecDeque::new() };
         let waker = state.waker.take();
         drop(state);
         drop(dropped);
@@ -137,31 +128,29 @@ impl Inbox {
         }
     }
 
-    /// Bytes that lie unread.
-    pub(crate) fn held(&self) -> usize {
-        self.lock().held
+    pub(crate) fn unread_bytes(&self) -> usize {
+        self.lock().unread_bytes
     }
 
-    /// The next frame or the last word.
-    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Next> {
+    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<QueueItem> {
         let mut state = self.lock();
         if let Some(frame) = state.frames.pop_front() {
-            state.held -= frame.len();
-            state.taken += Window::OURS.cost(frame.len());
-            if state.frames.is_empty() && state.frames.capacity() > KEEP_FRAMES {
+            state.unread_bytes -= frame.len();
+            state.pending_credit += FlowWindow::LOCAL.cost(frame.len());
+            if state.frames.is_empty() && state.frames.capacity() > MAX_IDLE_CAPACITY {
                 state.frames = VecDeque::new();
             }
-            // Given back before the sender hears of it, so that what it then sends is within the window.
-            let enough = state.taken + state.early >= Window::OURS.portion();
-            let back = if enough { std::mem::take(&mut state.taken) } else { 0 };
-            if enough {
-                state.early = 0;
+            // Free the window before notifying the sender, so that its next frames fit.
+            let threshold_reached = state.pending_credit + state.stagger >= FlowWindow::LOCAL.update_threshold();
+            let credit = if threshold_reached { std::mem::take(&mut state.pending_credit) } else { 0 };
+            if threshold_reached {
+                state.stagger = 0;
             }
-            state.used -= back;
-            return Poll::Ready(Next::Frame(frame, back));
+            state.window_used -= credit;
+            return Poll::Ready(QueueItem::Frame(frame, credit));
         }
-        if let Some(last) = state.last.take() {
-            return Poll::Ready(Next::Last(last));
+        if let Some(end) = state.end.take() {
+            return Poll::Ready(QueueItem::End(end));
         }
         match &mut state.waker {
             Some(waker) => waker.clone_from(cx.waker()),
@@ -170,13 +159,13 @@ impl Inbox {
         Poll::Pending
     }
 
-    /// Nobody reads any more. Whether the last word had been said.
-    pub(crate) fn leave(&self) -> bool {
+    /// Closes the queue and discards its contents. Returns whether the stream had already ended.
+    pub(crate) fn close_receiver(&self) -> bool {
         let mut state = self.lock();
         let finished = std::mem::replace(&mut state.closed, true);
-        let (dropped, last) = (state.drop_frames(), state.last.take());
+        let (dropped, end) = (state.drop_frames(), state.end.take());
         drop(state);
-        drop((dropped, last));
+        drop((dropped, end));
         finished
     }
 
@@ -187,7 +176,7 @@ impl Inbox {
 
 impl State {
     fn drop_frames(&mut self) -> VecDeque<Bytes> {
-        self.held = 0;
+        self.unread_bytes = 0;
         std::mem::take(&mut self.frames)
     }
 }
@@ -196,72 +185,72 @@ impl State {
 mod tests {
     use super::*;
 
-    fn next(inbox: &Inbox) -> Poll<Next> {
-        inbox.poll_next(&Context::from_waker(Waker::noop()))
+    fn next(queue: &ReceiveQueue) -> Poll<QueueItem> {
+        queue.poll_next(&Context::from_waker(Waker::noop()))
     }
 
     #[test]
-    fn a_full_window_is_refused_and_comes_back_in_portions() {
-        let inbox = Inbox::new();
+    fn full_window_rejects_frames_until_credit_update() {
+        let queue = ReceiveQueue::new();
         for _ in 0..64 {
-            assert_eq!(inbox.deliver(Bytes::from_static(b"x")), Delivery::Taken);
+            assert_eq!(queue.deliver(Bytes::from_static(b"x")), DeliveryResult::Queued);
         }
-        assert_eq!(inbox.deliver(Bytes::new()), Delivery::Over);
-        assert_eq!(inbox.held(), 64);
+        assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::WindowExceeded);
+        assert_eq!(queue.unread_bytes(), 64);
         for n in 1..=16 {
-            let Poll::Ready(Next::Frame(_, back)) = next(&inbox) else { panic!("a frame") };
-            assert_eq!(back, if n == 16 { Window::OURS.portion() } else { 0 }, "{n}");
+            let Poll::Ready(QueueItem::Frame(_, credit)) = next(&queue) else { panic!("a frame") };
+            assert_eq!(credit, if n == 16 { FlowWindow::LOCAL.update_threshold() } else { 0 }, "{n}");
         }
         for _ in 0..16 {
-            assert_eq!(inbox.deliver(Bytes::new()), Delivery::Taken);
+            assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::Queued);
         }
-        assert_eq!(inbox.deliver(Bytes::new()), Delivery::Over);
+        assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::WindowExceeded);
     }
 
     #[test]
-    fn streams_of_one_link_first_give_back_after_different_numbers_of_frames() {
-        let mut firsts = Vec::new();
-        for number in 0..2 * PARTS {
-            let inbox = Inbox::one_of_many(number);
-            let backs: Vec<u32> = (1..=2 * PARTS)
+    fn first_credit_updates_are_staggered() {
+        let mut first_updates = Vec::new();
+        for index in 0..2 * STAGGER_STEPS {
+            let queue = ReceiveQueue::staggered(index);
+            let updates: Vec<u32> = (1..=2 * STAGGER_STEPS)
                 .filter(|_| {
-                    assert_eq!(inbox.deliver(Bytes::new()), Delivery::Taken);
-                    matches!(next(&inbox), Poll::Ready(Next::Frame(_, back)) if back > 0)
+                    assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::Queued);
+                    matches!(next(&queue), Poll::Ready(QueueItem::Frame(_, credit)) if credit > 0)
                 })
                 .collect();
-            assert_eq!(backs[1] - backs[0], PARTS, "a whole portion from then on");
-            firsts.push(backs[0]);
+            assert_eq!(updates[1] - updates[0], STAGGER_STEPS, "later updates must use the full threshold");
+            first_updates.push(updates[0]);
         }
-        firsts.sort_unstable();
-        assert_eq!(firsts, (1..=PARTS).flat_map(|n| [n, n]).collect::<Vec<_>>());
+        first_updates.sort_unstable();
+        assert_eq!(first_updates, (1..=STAGGER_STEPS).flat_map(|n| [n, n]).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_frame_over_the_window_passes_alone() {
-        let inbox = Inbox::new();
-        let large = Bytes::from(vec![0; 2 * Window::OURS.size() as usize]);
-        assert_eq!(inbox.deliver(large.clone()), Delivery::Taken);
-        assert_eq!(inbox.deliver(large.clone()), Delivery::Over);
-        assert!(matches!(next(&inbox), Poll::Ready(Next::Frame(_, back)) if back > 0));
-        assert_eq!(inbox.deliver(large), Delivery::Taken);
+    fn only_one_frame_larger_than_window_fits() {
+        let queue = ReceiveQueue::new();
+        let large = Bytes::from(vec![0; 2 * FlowWindow::LOCAL.size() as usize]);
+        assert_eq!(queue.deliver(large.clone()), DeliveryResult::Queued);
+        assert_eq!(queue.deliver(large.clone()), DeliveryResult::WindowExceeded);
+        assert!(matches!(next(&queue), Poll::Ready(QueueItem::Frame(_, credit)) if credit > 0));
+        assert_eq!(queue.deliver(large), DeliveryResult::Queued);
     }
 
     #[test]
-    fn the_first_last_word_counts_and_comes_behind_the_frames_or_instead_of_them() {
-        let inbox = Inbox::new();
-        inbox.deliver(Bytes::from_static(b"x"));
-        inbox.finish(Last::End);
-        inbox.cut(Last::Broken("late".into()));
-        assert_eq!(inbox.deliver(Bytes::new()), Delivery::Gone);
-        assert!(matches!(next(&inbox), Poll::Ready(Next::Frame(..))));
-        assert!(matches!(next(&inbox), Poll::Ready(Next::Last(Last::End))));
-        assert!(inbox.leave());
+    fn first_end_wins_and_abort_discards_frames() {
+        let queue = ReceiveQueue::new();
+        queue.deliver(Bytes::from_static(b"x"));
+        queue.finish(StreamEnd::Complete);
+        queue.abort(StreamEnd::Broken("late".into()));
+        assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::Closed);
+        assert!(matches!(next(&queue), Poll::Ready(QueueItem::Frame(..))));
+        assert!(matches!(next(&queue), Poll::Ready(QueueItem::End(StreamEnd::Complete))));
+        assert!(queue.close_receiver());
 
-        let inbox = Inbox::new();
-        inbox.deliver(Bytes::from_static(b"x"));
-        inbox.cut(Last::Broken("cut".into()));
-        assert_eq!(inbox.held(), 0);
-        assert!(matches!(next(&inbox), Poll::Ready(Next::Last(Last::Broken(_)))));
-        assert!(next(&inbox).is_pending());
+        let queue = ReceiveQueue::new();
+        queue.deliver(Bytes::from_static(b"x"));
+        queue.abort(StreamEnd::Broken("cut".into()));
+        assert_eq!(queue.unread_bytes(), 0);
+        assert!(matches!(next(&queue), Poll::Ready(QueueItem::End(StreamEnd::Broken(_)))));
+        assert!(next(&queue).is_pending());
     }
 }

@@ -1,7 +1,4 @@
-//! The receiving half of a stream, the same for local streams and for those on a link.
-//!
-//! Called by handlers and openers; built by [`super::local`] and by links. Waits for a frame, the last word, the
-//! deadline or the inactivity limit. Bounds: this side's window ([`super::window`]) of frames lies in its queue.
+//! Receiving half of a local or remote stream, with deadline and inactivity timeouts.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,125 +18,125 @@ use tokio::time::sleep_until;
 use super::Context;
 use super::StreamError;
 use super::gauges::OpenGuard;
-use super::receive_queue::Inbox;
-use super::receive_queue::Last;
-use super::receive_queue::Next;
-use crate::limits::STREAM_INACTIVITY;
+use super::receive_queue::ReceiveQueue;
+use super::receive_queue::StreamEnd;
+use super::receive_queue::QueueItem;
+use crate::limits::STREAM_INACTIVITY_TIMEOUT;
 
 /// An inactivity timer that fires this late indicates that this process was suspended.
-const SUSPENSION_MIN: Duration = Duration::from_millis(500);
+const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// What a reader tells the other side.
-pub(crate) trait Feedback: Send + Sync + std::fmt::Debug {
-    /// This much of the window is free again.
+/// Signals from a receiver back to the sender.
+pub(crate) trait ReceiverFeedback: Send + Sync + std::fmt::Debug {
+    /// Returns `amount` bytes of credit.
     fn credit(&self, amount: u32);
-    /// Nothing more will be read. Not called after the direction's end was seen.
+    /// Cancels the sender. Not called once the stream's end has been received.
     fn cancel(&self);
-    /// The direction is over on this side, by whatever way. Called exactly once.
+    /// Called exactly once when the receiver closes for any reason.
     fn closed(&self);
 }
 
-/// The receiving half.
+/// Receiving half of a stream. Dropping it before the end cancels the sender.
 #[derive(Debug)]
 pub struct StreamRx {
-    inbox: Arc<Inbox>,
-    feedback: Arc<dyn Feedback>,
+    queue: Arc<ReceiveQueue>,
+    feedback: Arc<dyn ReceiverFeedback>,
     deadline: Option<Instant>,
-    inactivity: Option<Duration>,
+    inactivity_timeout: Option<Duration>,
     /// The current wait was already restarted once after a suspension.
     wait_restarted: bool,
-    /// Since when the reader waits; none while there are frames.
+    /// Start of the current wait for a frame.
     waiting_since: Option<Instant>,
-    alarm: Option<Alarm>,
-    over: bool,
-    _open: Arc<OpenGuard>,
+    timer: Option<LazyTimer>,
+    finished: bool,
+    _open_guard: Arc<OpenGuard>,
 }
 
-/// A timer that lives as long as the stream. It is set once and looked at again when it fires, because most frames
-/// come long before it does, and setting a timer costs more than taking a frame.
+/// A timer that is extended only when it fires, because resetting it costs more than receiving a
+/// frame.
 #[derive(Debug)]
-struct Alarm {
+struct LazyTimer {
     sleep: Pin<Box<Sleep>>,
-    /// Whom it wakes.
     waker: Option<Waker>,
 }
 
 impl StreamRx {
     pub(crate) fn new(
-        inbox: Arc<Inbox>,
-        feedback: Arc<dyn Feedback>,
+        queue: Arc<ReceiveQueue>,
+        feedback: Arc<dyn ReceiverFeedback>,
         deadline: Option<Instant>,
-        open: Arc<OpenGuard>,
+        open_guard: Arc<OpenGuard>,
     ) -> Self {
-        let (inactivity, waiting_since, alarm) = (None, None, None);
+        let (inactivity_timeout, waiting_since, timer) = (None, None, None);
         Self {
-            inbox,
+            queue,
             feedback,
             deadline,
-            inactivity,
+            inactivity_timeout,
             waiting_since,
-            alarm,
+            timer,
             wait_restarted: false,
-            over: false,
-            _open: open,
+            finished: false,
+            _open_guard: open_guard,
         }
     }
 
-    /// The default of the side that opened a request stream.
-    pub(crate) fn with_default_inactivity(mut self, context: &Context) -> Self {
-        self.inactivity = (!context.subscription).then_some(STREAM_INACTIVITY);
+    /// Applies the client-side default, which exempts subscriptions.
+    pub(crate) fn with_default_inactivity_timeout(mut self, context: &Context) -> Self {
+        self.inactivity_timeout = (!context.subscription).then_some(STREAM_INACTIVITY_TIMEOUT);
         self
     }
 
-    /// Sets how long a wait for a frame may take; `None` for ever. The side that opened a request stream starts
-    /// with 30 s, the other side and subscriptions with none.
-    pub fn set_inactivity(&mut self, limit: Option<Duration>) {
-        self.inactivity = limit;
+    /// Sets the maximum wait for a frame, or disables it with `None`. The default is 30 s on the
+    /// client side of a request stream and `None` otherwise.
+    pub fn set_inactivity_timeout(&mut self, timeout: Option<Duration>) {
+        self.inactivity_timeout = timeout;
         self.waiting_since = None;
     }
 
-    /// The next frame; `None` after a clean end. After an error there is nothing more.
+    /// Receives the next frame. Returns `None` after a clean end or once an error has been
+    /// returned.
     ///
-    /// Cancelling the wait loses nothing; the inactivity limit goes on from its beginning.
+    /// This method is cancel safe. Canceling it does not reset the inactivity timer.
     pub async fn recv(&mut self) -> Option<Result<Bytes, StreamError>> {
-        if self.over {
+        if self.finished {
             return None;
         }
         match poll_fn(|cx| self.poll(cx)).await {
-            Ok(Next::Frame(frame, back)) => {
-                if back > 0 {
-                    self.feedback.credit(back);
+            Ok(QueueItem::Frame(frame, credit)) => {
+                if credit > 0 {
+                    self.feedback.credit(credit);
                 }
                 Some(Ok(frame))
             }
-            Ok(Next::Last(last)) => {
+            Ok(QueueItem::End(end)) => {
                 self.close();
-                match last {
-                    Last::End => None,
-                    Last::Fail(fault) => Some(Err(StreamError::Failed(fault))),
-                    Last::Broken(reason) => {
+                match end {
+                    StreamEnd::Complete => None,
+                    StreamEnd::Failed(error) => Some(Err(StreamError::Failed(error))),
+                    StreamEnd::Broken(reason) => {
                         count_broken("broken");
                         Some(Err(StreamError::Broken(reason.to_string())))
                     }
                 }
             }
-            Err(error) => Some(Err(self.give_up(error))),
+            Err(error) => Some(Err(self.abort(error))),
         }
     }
 
-    fn poll(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<Next, StreamError>> {
-        // A reader whose frames never run out must still let other tasks run.
+    fn poll(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<QueueItem, StreamError>> {
+        // Yield periodically even if frames are always available.
         let coop = ready!(tokio::task::coop::poll_proceed(cx));
-        if let Poll::Ready(next) = self.inbox.poll_next(cx) {
+        if let Poll::Ready(next) = self.queue.poll_next(cx) {
             coop.made_progress();
             self.waiting_since = None;
             self.wait_restarted = false;
             return Poll::Ready(Ok(next));
         }
-        let Some((due, error)) = self.due() else { return Poll::Pending };
-        match self.poll_alarm(due, cx) {
+        let Some((expires_at, error)) = self.next_timeout() else { return Poll::Pending };
+        match self.poll_timer(expires_at, cx) {
             Poll::Ready(())
-                if error != StreamError::Deadline && !self.wait_restarted && due.elapsed() >= SUSPENSION_MIN =>
+                if error != StreamError::Deadline && !self.wait_restarted && expires_at.elapsed() >= SUSPENSION_THRESHOLD =>
             {
                 // No frame could arrive during the suspension, so restart the inactivity timeout.
                 self.wait_restarted = true;
@@ -151,73 +148,73 @@ impl StreamRx {
         }
     }
 
-    /// When a wait that is under way now is over, and what it is called then.
-    fn due(&mut self) -> Option<(Instant, StreamError)> {
-        let silent = match self.inactivity {
-            Some(limit) => self.waiting_since.get_or_insert_with(Instant::now).checked_add(limit),
+    /// Returns the earlier of the deadline and the inactivity timeout, with the matching error.
+    fn next_timeout(&mut self) -> Option<(Instant, StreamError)> {
+        let inactive_at = match self.inactivity_timeout {
+            Some(timeout) => self.waiting_since.get_or_insert_with(Instant::now).checked_add(timeout),
             None => None,
         };
-        match (self.deadline, silent) {
-            (Some(deadline), Some(silent)) if silent < deadline => Some((silent, self.inactive())),
-            (None, Some(silent)) => Some((silent, self.inactive())),
+        match (self.deadline, inactive_at) {
+            (Some(deadline), Some(inactive_at)) if inactive_at < deadline => Some((inactive_at, self.inactivity_error())),
+            (None, Some(inactive_at)) => Some((inactive_at, self.inactivity_error())),
             (Some(deadline), _) => Some((deadline, StreamError::Deadline)),
             (None, None) => None,
         }
     }
 
-    fn poll_alarm(&mut self, due: Instant, cx: &mut task::Context<'_>) -> Poll<()> {
-        let alarm = self.alarm.get_or_insert_with(|| Alarm { sleep: Box::pin(sleep_until(due)), waker: None });
-        let same = alarm.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
-        let (set_for, fired) = (alarm.sleep.deadline(), alarm.sleep.is_elapsed());
-        if fired && set_for >= due {
+    fn poll_timer(&mut self, expires_at: Instant, cx: &mut task::Context<'_>) -> Poll<()> {
+        let timer = self.timer.get_or_insert_with(|| LazyTimer { sleep: Box::pin(sleep_until(expires_at)), waker: None });
+        let same_waker = timer.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
+        let (armed_for, fired) = (timer.sleep.deadline(), timer.sleep.is_elapsed());
+        if fired && armed_for >= expires_at {
             return Poll::Ready(());
         }
-        if same && !fired && set_for <= due {
-            // It fires no later than it must, and wakes this task.
+        if same_waker && !fired && armed_for <= expires_at {
+            // The timer will already wake this task in time.
             return Poll::Pending;
         }
-        if fired || set_for > due {
-            alarm.sleep.as_mut().reset(due);
+        if fired || armed_for > expires_at {
+            timer.sleep.as_mut().reset(expires_at);
         }
-        if !same {
-            alarm.waker = Some(cx.waker().clone());
+        if !same_waker {
+            timer.waker = Some(cx.waker().clone());
         }
-        while alarm.sleep.as_mut().poll(cx).is_ready() {
-            if alarm.sleep.deadline() >= due {
+        while timer.sleep.as_mut().poll(cx).is_ready() {
+            if timer.sleep.deadline() >= expires_at {
                 return Poll::Ready(());
             }
-            alarm.sleep.as_mut().reset(due);
+            timer.sleep.as_mut().reset(expires_at);
         }
         Poll::Pending
     }
 
-    fn inactive(&self) -> StreamError {
-        let limit = self.inactivity.unwrap_or_default();
-        StreamError::Inactive(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX))
+    fn inactivity_error(&self) -> StreamError {
+        let timeout = self.inactivity_timeout.unwrap_or_default();
+        StreamError::Inactive(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn give_up(&mut self, error: StreamError) -> StreamError {
+    fn abort(&mut self, error: StreamError) -> StreamError {
         count_broken(if error == StreamError::Deadline { "deadline" } else { "inactive" });
         self.feedback.cancel();
-        self.inbox.leave();
+        self.queue.close_receiver();
         self.close();
         error
     }
 
     fn close(&mut self) {
-        self.over = true;
-        self.alarm = None;
+        self.finished = true;
+        self.timer = None;
         self.feedback.closed();
     }
 }
 
 impl Drop for StreamRx {
     fn drop(&mut self) {
-        if self.over {
+        if self.finished {
             return;
         }
-        // An end that lies in the queue unread is an end: the other side has nothing to stop.
-        if !self.inbox.leave() {
+        // No cancellation is needed if the sender has already ended the stream.
+        if !self.queue.close_receiver() {
             self.feedback.cancel();
         }
         self.close();

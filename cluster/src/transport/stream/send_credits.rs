@@ -1,6 +1,4 @@
-//! The sender's side of one direction: what of the reader's window is left, and why to stop.
-//!
-//! Held by [`super::StreamTx`] and by whoever grants credits: a link's table or a local reader. Never waits itself.
+//! Sender-side flow-control credits and cancellation state for one stream direction.
 
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -11,106 +9,100 @@ use tokio::sync::TryAcquireError;
 
 use super::Context;
 use super::StreamError;
-use super::gauges::CreditCount;
-use super::window::Window;
+use super::gauges::CreditGauge;
+use super::window::FlowWindow;
 
 #[derive(Debug)]
-pub(crate) struct Lane {
-    /// Bytes of the window that are free.
-    credits: Semaphore,
-    window: Window,
-    stop: OnceLock<StreamError>,
+pub(crate) struct SendCredits {
+    /// One permit per free byte of the receiver's window.
+    available: Semaphore,
+    window: FlowWindow,
+    stop_reason: OnceLock<StreamError>,
     stopped: Notify,
-    count: CreditCount,
+    gauge: CreditGauge,
 }
 
-impl Lane {
-    /// A lane to a reader with this window.
-    pub(crate) fn new(context: &Context, window: Window) -> Arc<Self> {
-        let (credits, count) = (Semaphore::new(window.size() as usize), CreditCount::new(context));
-        Arc::new(Self { credits, window, stop: OnceLock::new(), stopped: Notify::new(), count })
+impl SendCredits {
+    pub(crate) fn new(context: &Context, window: FlowWindow) -> Arc<Self> {
+        let (available, gauge) = (Semaphore::new(window.size() as usize), CreditGauge::new(context));
+        Arc::new(Self { available, window, stop_reason: OnceLock::new(), stopped: Notify::new(), gauge })
     }
 
-    /// What a frame of `len` bytes takes of the window.
     pub(crate) fn cost(&self, len: usize) -> u32 {
         self.window.cost(len)
     }
 
-    /// Takes `cost` of the window if it is free now.
-    pub(crate) fn try_take(&self, cost: u32) -> Result<Credit<'_>, TryAcquireError> {
-        self.credits.try_acquire_many(cost).map(tokio::sync::SemaphorePermit::forget)?;
-        Ok(Credit { lane: self, cost })
+    pub(crate) fn try_acquire(&self, cost: u32) -> Result<CreditPermit<'_>, TryAcquireError> {
+        self.available.try_acquire_many(cost).map(tokio::sync::SemaphorePermit::forget)?;
+        Ok(CreditPermit { owner: self, cost })
     }
 
-    /// Waits until `cost` of the window is free and takes it; in the order of asking.
-    pub(crate) async fn take(&self, cost: u32) -> Result<Credit<'_>, StreamError> {
-        match self.credits.acquire_many(cost).await {
+    /// Waits for `cost` credits. Waiters are served in FIFO order.
+    pub(crate) async fn acquire(&self, cost: u32) -> Result<CreditPermit<'_>, StreamError> {
+        match self.available.acquire_many(cost).await {
             Ok(permit) => permit.forget(),
-            Err(_) => return Err(self.stopped()),
+            Err(_) => return Err(self.stop_error()),
         }
-        Ok(Credit { lane: self, cost })
+        Ok(CreditPermit { owner: self, cost })
     }
 
-    /// The reader gave `amount` back. More than is outstanding would let a peer grow our queues, so it is cut.
+    /// Adds returned credits, capped at the outstanding amount so that a peer cannot inflate the
+    /// window.
     pub(crate) fn grant(&self, amount: u32) {
-        let room = (self.window.size() as usize).saturating_sub(self.credits.available_permits());
-        let amount = (amount as usize).min(room);
-        self.count.credited(amount);
-        self.credits.add_permits(amount);
+        let outstanding = (self.window.size() as usize).saturating_sub(self.available.available_permits());
+        let amount = (amount as usize).min(outstanding);
+        self.gauge.record_credit(amount);
+        self.available.add_permits(amount);
     }
 
-    /// Nothing more may be sent; the first reason stays.
+    /// Stops the sender. Only the first reason is kept.
     pub(crate) fn stop(&self, reason: StreamError) {
-        // Not the first one: the sender knows already.
-        self.stop.set(reason).ok();
-        self.credits.close();
+        self.stop_reason.set(reason).ok();
+        self.available.close();
         self.stopped.notify_waiters();
     }
 
-    /// Why nothing more may be sent, if so.
-    pub(crate) fn reason(&self) -> Option<&StreamError> {
-        self.stop.get()
+    pub(crate) fn stop_reason(&self) -> Option<&StreamError> {
+        self.stop_reason.get()
     }
 
-    pub(crate) fn stopped(&self) -> StreamError {
-        self.stop.get().cloned().unwrap_or(StreamError::Cancelled)
+    pub(crate) fn stop_error(&self) -> StreamError {
+        self.stop_reason.get().cloned().unwrap_or(StreamError::Cancelled)
     }
 
-    /// Resolves when nothing more may be sent.
     pub(crate) async fn wait_stopped(&self) -> StreamError {
         loop {
-            // Listens before it looks, so that a stop in between is not missed.
+            // Register before checking to avoid a lost wakeup.
             let stopped = self.stopped.notified();
-            if let Some(reason) = self.stop.get() {
+            if let Some(reason) = self.stop_reason.get() {
                 return reason.clone();
             }
             stopped.await;
         }
     }
 
-    /// The sender will send no more.
-    pub(crate) fn sender_gone(&self) {
-        self.count.sender_gone();
+    pub(crate) fn on_sender_dropped(&self) {
+        self.gauge.release_all();
     }
 }
 
-/// A part of the window that was taken; given back when it is dropped unused.
+/// Acquired credits, released on drop unless spent.
 #[derive(Debug)]
-pub(crate) struct Credit<'a> {
-    lane: &'a Lane,
+pub(crate) struct CreditPermit<'a> {
+    owner: &'a SendCredits,
     cost: u32,
 }
 
-impl Credit<'_> {
-    /// The frame is on its way; the reader gives the credit back.
+impl CreditPermit<'_> {
+    /// Consumes the credits. The receiver returns them after reading the frame.
     pub(crate) fn spend(self) {
-        self.lane.count.sent(self.cost as usize);
+        self.owner.gauge.record_sent(self.cost as usize);
         std::mem::forget(self);
     }
 }
 
-impl Drop for Credit<'_> {
+impl Drop for CreditPermit<'_> {
     fn drop(&mut self) {
-        self.lane.credits.add_permits(self.cost as usize);
+        self.owner.available.add_permits(self.cost as usize);
     }
 }

@@ -1,10 +1,7 @@
-//! The sending half of a stream, the same for local streams and for those on a link.
+//! Sending half of a local or remote stream.
 //!
-//! A stream has two independent directions. In each, data flows forward under credits until `end` or a
-//! failure, and a cancel flows back when the reader stops reading. A half that is dropped early says so: a
-//! sender without an end breaks its direction, a receiver ([`super::StreamRx`]) before the end cancels the other side's
-//! sender. Called by handlers and openers; built by [`super::local`] and by links. Bounds: the reader's window
-//! ([`super::window`]) between sender and reader, wherever the frames wait.
+//! The two directions of a stream are independent. In each, data flows forward within the
+//! receiver's [`super::window`], while credits and cancellation flow back.
 
 use std::sync::Arc;
 
@@ -12,118 +9,119 @@ use bytes::Bytes;
 use tokio::sync::TryAcquireError;
 use tokio::time::Instant;
 
-use super::Fault;
+use super::RpcError;
 use super::StreamError;
 use super::gauges::OpenGuard;
-use super::receive_queue::Last;
-use super::send_credits::Lane;
+use super::receive_queue::StreamEnd;
+use super::send_credits::SendCredits;
 
-/// Where a sender's frames go.
-pub(crate) trait Outlet: Send + Sync + std::fmt::Debug {
-    /// Largest frame that the other side takes, bytes.
-    fn frame_max(&self) -> usize;
-    /// Waits until the carrier takes `len` more bytes; at once where it takes any number.
+/// Destination of a sender's frames: a link or a local queue.
+pub(crate) trait FrameSink: Send + Sync + std::fmt::Debug {
+    /// Returns the largest payload that the receiver accepts, in bytes.
+    fn max_payload(&self) -> usize;
+    /// Waits for `len` bytes of transport capacity.
     fn reserve(&self, len: usize) -> futures::future::BoxFuture<'_, Result<(), StreamError>>;
-    /// The same without waiting; false when it would have to wait.
+    /// Reserves capacity if it is available immediately.
     fn try_reserve(&self, len: usize) -> bool;
-    /// Takes one frame, in order. Never waits: credits and reservations bound what lies there.
+    /// Queues a frame. The caller must hold credits and a reservation.
     fn push(&self, frame: Bytes);
-    /// Takes the last word, behind all frames. Called exactly once.
-    fn finish(&self, last: Last);
+    /// Ends the stream after all queued frames. Called exactly once.
+    fn finish(&self, end: StreamEnd);
 }
 
-/// The sending half.
+/// Sending half of a stream. Dropping it without [`Self::end`] or [`Self::fail`] breaks the stream.
 #[derive(Debug)]
 pub struct StreamTx {
-    outlet: Arc<dyn Outlet>,
-    lane: Arc<Lane>,
+    sink: Arc<dyn FrameSink>,
+    credits: Arc<SendCredits>,
     deadline: Option<Instant>,
     ended: bool,
-    _open: Arc<OpenGuard>,
+    _open_guard: Arc<OpenGuard>,
 }
 
 impl StreamTx {
     pub(crate) fn new(
-        outlet: Arc<dyn Outlet>,
-        lane: Arc<Lane>,
+        sink: Arc<dyn FrameSink>,
+        credits: Arc<SendCredits>,
         deadline: Option<Instant>,
-        open: Arc<OpenGuard>,
+        open_guard: Arc<OpenGuard>,
     ) -> Self {
-        Self { outlet, lane, deadline, ended: false, _open: open }
+        Self { sink, credits, deadline, ended: false, _open_guard: open_guard }
     }
 
-    /// Sends one frame of at most [`crate::limits::FRAME_PAYLOAD_MAX`] bytes, waiting for a credit first.
+    /// Sends a frame, waiting for credits if necessary. Nothing is sent if the future is dropped.
     ///
-    /// Cancelling the wait sends nothing. Fails with the reason once the other side cancelled, the link broke
-    /// or the context's time is over.
+    /// # Errors
+    /// Fails if the frame exceeds [`crate::limits::MAX_FRAME_PAYLOAD`], the receiver cancels, the
+    /// link breaks or the deadline expires while waiting.
     pub async fn send(&self, frame: Bytes) -> Result<(), StreamError> {
-        // A sender whose credits never run out must still let other tasks run.
+        // Yield periodically even if credits are always available.
         tokio::task::coop::consume_budget().await;
         match self.try_send(frame) {
             Ok(()) => Ok(()),
             Err(TrySendError::Failed(error)) => Err(error),
             Err(TrySendError::Full(frame)) => {
-                let waiting = self.send_waiting(frame);
+                let waiting = self.send_when_ready(frame);
                 match self.deadline {
-                    Some(at) => tokio::time::timeout_at(at, waiting).await.unwrap_or(Err(StreamError::Deadline)),
+                    Some(deadline) => tokio::time::timeout_at(deadline, waiting).await.unwrap_or(Err(StreamError::Deadline)),
                     None => waiting.await,
                 }
             }
         }
     }
 
-    /// Sends one frame if there is a credit for it now.
+    /// Sends a frame if credits and transport capacity are available immediately.
     pub fn try_send(&self, frame: Bytes) -> Result<(), TrySendError> {
-        let limit = self.outlet.frame_max();
+        let limit = self.sink.max_payload();
         if frame.len() > limit {
             return Err(TrySendError::Failed(StreamError::TooLarge { len: frame.len(), limit }));
         }
-        match self.lane.try_take(self.lane.cost(frame.len())) {
-            Ok(credit) => {
-                if !self.outlet.try_reserve(frame.len()) {
+        match self.credits.try_acquire(self.credits.cost(frame.len())) {
+            Ok(permit) => {
+                if !self.sink.try_reserve(frame.len()) {
                     return Err(TrySendError::Full(frame));
                 }
-                credit.spend();
-                self.outlet.push(frame);
+                permit.spend();
+                self.sink.push(frame);
                 Ok(())
             }
             Err(TryAcquireError::NoPermits) => Err(TrySendError::Full(frame)),
-            Err(TryAcquireError::Closed) => Err(TrySendError::Failed(self.lane.stopped())),
+            Err(TryAcquireError::Closed) => Err(TrySendError::Failed(self.credits.stop_error())),
         }
     }
 
-    /// Ends this direction. The other side has seen everything when it sees the end.
+    /// Ends this direction cleanly, after all frames sent so far.
     pub fn end(mut self) {
         self.ended = true;
-        self.outlet.finish(Last::End);
+        self.sink.finish(StreamEnd::Complete);
     }
 
-    /// Ends this direction with a failure that the other side reads as [`StreamError::Failed`].
-    pub fn fail(mut self, fault: Fault) {
+    /// Ends this direction with an error, received as [`StreamError::Failed`].
+    pub fn fail(mut self, error: RpcError) {
         self.ended = true;
-        self.outlet.finish(Last::Fail(fault));
+        self.sink.finish(StreamEnd::Failed(error));
     }
 
-    /// Resolves when nothing more can be sent: the other side cancelled or the link broke. Says which.
+    /// Resolves with the reason when the receiver cancels or the link breaks.
     pub async fn cancelled(&self) -> StreamError {
-        self.lane.wait_stopped().await
+        self.credits.wait_stopped().await
     }
 
-    /// Why nothing more can be sent, if so.
+    /// Returns the reason if the receiver has canceled or the link has broken.
     #[must_use]
     pub fn is_cancelled(&self) -> Option<StreamError> {
-        self.lane.reason().cloned()
+        self.credits.stop_reason().cloned()
     }
 
-    async fn send_waiting(&self, frame: Bytes) -> Result<(), StreamError> {
-        let credit = self.lane.take(self.lane.cost(frame.len())).await?;
+    async fn send_when_ready(&self, frame: Bytes) -> Result<(), StreamError> {
+        let permit = self.credits.acquire(self.credits.cost(frame.len())).await?;
         tokio::select! {
             biased;
             reason = self.cancelled() => return Err(reason),
-            room = self.outlet.reserve(frame.len()) => room?,
+            reserved = self.sink.reserve(frame.len()) => reserved?,
         }
-        credit.spend();
-        self.outlet.push(frame);
+        permit.spend();
+        self.sink.push(frame);
         Ok(())
     }
 }
@@ -131,19 +129,19 @@ impl StreamTx {
 impl Drop for StreamTx {
     fn drop(&mut self) {
         if !self.ended {
-            self.outlet.finish(Last::Broken(Arc::from("the sender was dropped without an end")));
+            self.sink.finish(StreamEnd::Broken(Arc::from("sender dropped without ending the stream")));
         }
-        self.lane.sender_gone();
+        self.credits.on_sender_dropped();
     }
 }
 
-/// Why [`StreamTx::try_send`] sent nothing.
+/// Error returned by [`StreamTx::try_send`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrySendError {
-    /// No credit now; the frame comes back.
+    /// Credits or transport capacity are exhausted. Contains the unsent frame.
     #[error("no credit")]
     Full(Bytes),
-    /// Nothing more can be sent.
+    /// The stream is closed or the frame is too large.
     #[error(transparent)]
     Failed(StreamError),
 }

@@ -1,9 +1,8 @@
-//! Frames to bytes and back: `length u32 | kind u8 | stream u32 | rest`, big-endian, headers in MessagePack.
+//! Frame codec. The layout is `length u32 | kind u8 | stream u32 | body`, big-endian, with
+//! MessagePack headers.
 //!
-//! Called by a link's reader with whatever bytes there are, and by whoever queues a frame for its writer. Pure: no
-//! sockets, no time.
-//! Bounds: a frame over [`limits::FRAME_MAX`] or a header over [`limits::FRAME_HEADER_MAX`] is an error before
-//! anything is allocated for it. Payloads above [`limits::COPY_BELOW`] are slices of the read buffer.
+//! [`limits::MAX_FRAME_BYTES`] and [`limits::MAX_FRAME_HEADER`] are checked before allocating.
+//! Payloads above [`limits::COPY_THRESHOLD`] are zero-copy slices of the read buffer.
 
 use bytes::Buf;
 use bytes::BufMut;
@@ -17,17 +16,17 @@ use super::Frame;
 use super::frame::StreamId;
 use crate::limits;
 
-/// Why bytes are not a frame. The link they came from is beyond repair.
+/// Frame decoding error. Fatal to the link.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum WireError {
-    /// Longer than allowed, or too short to be a frame.
-    #[error("a frame of {0} bytes")]
-    Length(usize),
-    /// No such kind.
-    #[error("a frame of unknown kind {0}")]
-    Kind(u8),
-    /// The rest does not fit its kind.
-    #[error("a malformed frame of kind {0}")]
+    /// The length prefix is out of range.
+    #[error("invalid frame length {0}")]
+    InvalidLength(usize),
+    /// The kind byte is not recognized.
+    #[error("unknown frame kind {0}")]
+    UnknownKind(u8),
+    /// The body is invalid for this frame kind.
+    #[error("malformed frame of kind {0}")]
     Malformed(u8),
 }
 
@@ -47,30 +46,30 @@ mod kind {
 }
 
 /// Kind and stream id.
-const FIXED: usize = 5;
+const FIXED_HEADER_LEN: usize = 5;
 
 /// Appends a frame to `out`.
 pub fn encode(frame: &Frame, out: &mut BytesMut) {
-    if let Some(payload) = encode_head(frame, out) {
+    if let Some(payload) = encode_header(frame, out) {
         out.put(payload);
     }
 }
 
 /// Bytes before the payload of a data frame.
-const DATA_HEAD: usize = 4 + FIXED;
+const DATA_HEADER_LEN: usize = 4 + FIXED_HEADER_LEN;
 
-/// Appends the head of a data frame whose payload of `len` bytes follows on the wire.
-pub fn encode_data_head(stream: StreamId, len: usize, out: &mut BytesMut) {
-    let mut head = [0; DATA_HEAD];
-    head[..4].copy_from_slice(&u32::try_from(FIXED + len).unwrap_or(u32::MAX).to_be_bytes());
-    head[4] = kind::DATA;
-    head[5..].copy_from_slice(&stream.to_be_bytes());
-    out.extend_from_slice(&head);
+/// Appends the header of a data frame with a payload of `len` bytes.
+pub fn encode_data_header(stream: StreamId, len: usize, out: &mut BytesMut) {
+    let mut header = [0; DATA_HEADER_LEN];
+    header[..4].copy_from_slice(&u32::try_from(FIXED_HEADER_LEN + len).unwrap_or(u32::MAX).to_be_bytes());
+    header[4] = kind::DATA;
+    header[5..].copy_from_slice(&stream.to_be_bytes());
+    out.extend_from_slice(&header);
 }
 
-/// Appends all of a frame but its payload, and returns that: it follows on the wire without a copy.
-pub fn encode_head(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
-    let at = out.len();
+/// Appends a frame without its payload, and returns the payload for a zero-copy write.
+pub fn encode_header(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
+    let offset = out.len();
     out.put_u32(0);
     let mut put = |kind, stream: StreamId| {
         out.put_u8(kind);
@@ -82,21 +81,21 @@ pub fn encode_head(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
             put(kind::HELLO, 0);
             put_header(hello, out);
         }
-        Frame::Open { stream, head, body } => {
+        Frame::Open { stream, header, body } => {
             put(kind::OPEN, *stream);
-            let header_at = out.len();
+            let header_offset = out.len();
             out.put_u32(0);
-            put_header(head, out);
-            patch_length(out, header_at);
+            put_header(header, out);
+            patch_length(out, header_offset);
             payload = Some(body.clone());
         }
         Frame::Accept { stream, reply } => {
             put(kind::ACCEPT, *stream);
             payload = Some(reply.clone());
         }
-        Frame::Reject { stream, fault } => {
+        Frame::Reject { stream, error } => {
             put(kind::REJECT, *stream);
-            put_header(fault, out);
+            put_header(error, out);
         }
         Frame::Data { stream, payload: data } => {
             put(kind::DATA, *stream);
@@ -108,9 +107,9 @@ pub fn encode_head(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
         }
         Frame::Cancel { stream } => put(kind::CANCEL, *stream),
         Frame::End { stream } => put(kind::END, *stream),
-        Frame::Fail { stream, why } => {
+        Frame::Fail { stream, reason } => {
             put(kind::FAIL, *stream);
-            put_header(why, out);
+            put_header(reason, out);
         }
         Frame::Ping(number) => {
             put(kind::PING, 0);
@@ -120,56 +119,56 @@ pub fn encode_head(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
             put(kind::PONG, 0);
             out.put_u64(*number);
         }
-        Frame::Goodbye(why) => {
+        Frame::Goodbye(reason) => {
             put(kind::GOODBYE, 0);
-            put_header(why, out);
+            put_header(reason, out);
         }
     }
     let payload_len = payload.as_ref().map_or(0, Bytes::len);
-    let length = out.len() - at - 4 + payload_len;
-    out[at..at + 4].copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
+    let length = out.len() - offset - 4 + payload_len;
+    out[offset..offset + 4].copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
     payload.filter(|payload| !payload.is_empty())
 }
 
 fn put_header<T: Serialize>(header: &T, out: &mut BytesMut) {
-    // Our header types have no values that MessagePack cannot hold and the buffer grows, so this cannot fail;
-    // if it did, the receiver would refuse the short header.
+    // Serializing these types into a growable buffer cannot fail. The peer would reject a truncated
+    // header anyway.
     let written = rmp_serde::encode::write_named(&mut out.writer(), header);
     debug_assert!(written.is_ok(), "{written:?}");
 }
 
-fn patch_length(out: &mut BytesMut, at: usize) {
-    let length = u32::try_from(out.len() - at - 4).unwrap_or(u32::MAX);
-    out[at..at + 4].copy_from_slice(&length.to_be_bytes());
+fn patch_length(out: &mut BytesMut, offset: usize) {
+    let length = u32::try_from(out.len() - offset - 4).unwrap_or(u32::MAX);
+    out[offset..offset + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Turns bytes in any portions into frames.
+/// Incremental frame decoder.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: BytesMut,
 }
 
 impl Decoder {
-    /// Where received bytes are appended. Always has room.
+    /// Returns the input buffer, with spare capacity for the next read.
     pub fn buffer(&mut self) -> &mut BytesMut {
-        if self.buffer.capacity() - self.buffer.len() < limits::WRITE_COALESCE {
-            self.buffer.reserve(limits::READ_BUFFER);
+        if self.buffer.capacity() - self.buffer.len() < limits::WRITE_BATCH_BYTES {
+            self.buffer.reserve(limits::READ_BUFFER_BYTES);
         }
         &mut self.buffer
     }
 
-    /// The next whole frame, `None` when more bytes are needed.
+    /// Decodes the next frame, or returns `None` if more input is needed.
     pub fn decode(&mut self) -> Result<Option<Frame>, WireError> {
         let Some(prefix) = self.buffer.first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_be_bytes(*prefix) as usize;
-        if !(FIXED..=limits::FRAME_MAX).contains(&length) {
-            return Err(WireError::Length(length));
+        if !(FIXED_HEADER_LEN..=limits::MAX_FRAME_BYTES).contains(&length) {
+            return Err(WireError::InvalidLength(length));
         }
         if self.buffer.len() < 4 + length {
             return Ok(None);
         }
-        if length <= FIXED + limits::COPY_BELOW
-            && let Some(data) = small_data(&self.buffer[4..4 + length])
+        if length <= FIXED_HEADER_LEN + limits::COPY_THRESHOLD
+            && let Some(data) = parse_small_data(&self.buffer[4..4 + length])
         {
             self.buffer.advance(4 + length);
             return Ok(Some(data));
@@ -181,49 +180,50 @@ impl Decoder {
     }
 }
 
-/// A token's frame, which nearly all are: its payload is copied out of the buffer and nothing else is touched.
-fn small_data(frame: &[u8]) -> Option<Frame> {
-    let (head, payload) = frame.split_first_chunk::<FIXED>()?;
-    let [kind::DATA, stream @ ..] = *head else { return None };
+/// Fast path for small data frames, such as tokens. Copies the payload without splitting the read
+/// buffer.
+fn parse_small_data(frame: &[u8]) -> Option<Frame> {
+    let (header, payload) = frame.split_first_chunk::<FIXED_HEADER_LEN>()?;
+    let [kind::DATA, stream @ ..] = *header else { return None };
     Some(Frame::Data { stream: u32::from_be_bytes(stream), payload: Bytes::copy_from_slice(payload) })
 }
 
 fn parse(kind: u8, stream: StreamId, mut rest: BytesMut) -> Result<Frame, WireError> {
     let malformed = WireError::Malformed(kind);
     let frame = match kind {
-        kind::HELLO => Frame::Hello(header(kind, &rest)?),
+        kind::HELLO => Frame::Hello(parse_header(kind, &rest)?),
         kind::OPEN => {
             let length = rest.try_get_u32().map_err(|_| malformed.clone())? as usize;
             if length > rest.len() {
                 return Err(malformed);
             }
-            let head = header(kind, &rest.split_to(length))?;
-            Frame::Open { stream, head, body: payload(kind, rest)? }
+            let header = parse_header(kind, &rest.split_to(length))?;
+            Frame::Open { stream, header, body: parse_payload(kind, rest)? }
         }
-        kind::ACCEPT => Frame::Accept { stream, reply: payload(kind, rest)? },
-        kind::REJECT => Frame::Reject { stream, fault: header(kind, &rest)? },
-        kind::DATA => Frame::Data { stream, payload: payload(kind, rest)? },
+        kind::ACCEPT => Frame::Accept { stream, reply: parse_payload(kind, rest)? },
+        kind::REJECT => Frame::Reject { stream, error: parse_header(kind, &rest)? },
+        kind::DATA => Frame::Data { stream, payload: parse_payload(kind, rest)? },
         kind::CREDIT => {
             let amount = rest.try_get_u32().map_err(|_| malformed.clone())?;
-            empty(kind, &rest)?;
+            expect_empty(kind, &rest)?;
             Frame::Credit { stream, amount }
         }
-        kind::CANCEL => empty(kind, &rest).map(|()| Frame::Cancel { stream })?,
-        kind::END => empty(kind, &rest).map(|()| Frame::End { stream })?,
-        kind::FAIL => Frame::Fail { stream, why: header(kind, &rest)? },
+        kind::CANCEL => expect_empty(kind, &rest).map(|()| Frame::Cancel { stream })?,
+        kind::END => expect_empty(kind, &rest).map(|()| Frame::End { stream })?,
+        kind::FAIL => Frame::Fail { stream, reason: parse_header(kind, &rest)? },
         kind::PING | kind::PONG => {
             let number = rest.try_get_u64().map_err(|_| malformed)?;
-            empty(kind, &rest)?;
+            expect_empty(kind, &rest)?;
             if kind == kind::PING { Frame::Ping(number) } else { Frame::Pong(number) }
         }
-        kind::GOODBYE => Frame::Goodbye(header(kind, &rest)?),
-        unknown => return Err(WireError::Kind(unknown)),
+        kind::GOODBYE => Frame::Goodbye(parse_header(kind, &rest)?),
+        unknown => return Err(WireError::UnknownKind(unknown)),
     };
     Ok(frame)
 }
 
-fn header<T: DeserializeOwned>(kind: u8, bytes: &[u8]) -> Result<T, WireError> {
-    if bytes.len() > limits::FRAME_HEADER_MAX {
+fn parse_header<T: DeserializeOwned>(kind: u8, bytes: &[u8]) -> Result<T, WireError> {
+    if bytes.len() > limits::MAX_FRAME_HEADER {
         return Err(WireError::Malformed(kind));
     }
     let mut reader = rmp_serde::Deserializer::new(bytes);
@@ -231,16 +231,16 @@ fn header<T: DeserializeOwned>(kind: u8, bytes: &[u8]) -> Result<T, WireError> {
     if reader.get_ref().is_empty() { Ok(parsed) } else { Err(WireError::Malformed(kind)) }
 }
 
-fn payload(kind: u8, bytes: BytesMut) -> Result<Bytes, WireError> {
+fn parse_payload(kind: u8, bytes: BytesMut) -> Result<Bytes, WireError> {
     match bytes.len() {
         0 => Ok(Bytes::new()),
-        small if small <= limits::COPY_BELOW => Ok(Bytes::copy_from_slice(&bytes)),
-        large if large > limits::FRAME_PAYLOAD_MAX => Err(WireError::Malformed(kind)),
+        small if small <= limits::COPY_THRESHOLD => Ok(Bytes::copy_from_slice(&bytes)),
+        large if large > limits::MAX_FRAME_PAYLOAD => Err(WireError::Malformed(kind)),
         _ => Ok(bytes.freeze()),
     }
 }
 
-fn empty(kind: u8, bytes: &[u8]) -> Result<(), WireError> {
+fn expect_empty(kind: u8, bytes: &[u8]) -> Result<(), WireError> {
     if bytes.is_empty() { Ok(()) } else { Err(WireError::Malformed(kind)) }
 }
 

@@ -1,4 +1,4 @@
-//! The frames of a link, and what two ends agree on in their hellos. Pure.
+//! Link frame types and protocol version negotiation.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -9,191 +9,200 @@ use starling_ids::NodeId;
 
 use crate::limits;
 use crate::transport::context::Context;
-use crate::error::Fault;
+use crate::error::RpcError;
 
-/// The protocol versions this software speaks, lowest and highest.
-pub const PROTOCOL: (u16, u16) = (3, 3);
+/// Minimum and maximum supported protocol versions.
+pub const PROTOCOL: (u16, u16) = (4, 4);
 
-/// One stream on one link. Odd ids are opened by the side that dialled, even ones by the other; never reused.
+/// Identifies a stream within a link. The dialer allocates odd IDs and the acceptor even IDs. IDs
+/// are never reused.
 pub type StreamId = u32;
 
-/// Everything that can stand on a link.
+/// A link protocol message.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Frame {
     /// First frame of each side.
     Hello(Box<Hello>),
-    /// Asks for a stream.
+    /// Requests a new stream.
     Open {
-        /// Its id, chosen by the opener.
+        /// ID allocated by the sender.
         stream: StreamId,
-        /// Where to, and for what.
-        head: Box<OpenHead>,
-        /// The first body.
+        /// Target endpoint and request context.
+        header: Box<OpenHeader>,
+        /// Initial request body.
         body: Bytes,
     },
-    /// The stream is open; both sides may send.
+    /// Accepts a stream. Both sides may then send data.
     Accept {
-        /// Which.
+        /// ID from the `Open` frame.
         stream: StreamId,
         /// The reply body.
         reply: Bytes,
     },
-    /// The stream is refused and its id is dead.
+    /// Rejects a stream.
     Reject {
-        /// Which.
+        /// ID from the `Open` frame.
         stream: StreamId,
-        /// Why.
-        fault: Box<Fault>,
+        /// Reason for the rejection.
+        error: Box<RpcError>,
     },
-    /// One frame of a stream.
+    /// Carries one stream message.
     Data {
-        /// Which.
+        /// Destination stream.
         stream: StreamId,
-        /// The payload, untouched.
+        /// Opaque application data.
         payload: Bytes,
     },
-    /// The reader of a direction took frames.
+    /// Returns flow-control credits to the sender.
     Credit {
-        /// Which.
+        /// Stream whose window is replenished.
         stream: StreamId,
-        /// How much of its window is free again, bytes.
+        /// Credits in bytes.
         amount: u32,
     },
-    /// The reader of a direction left; its sender should stop. Before an accept: the opener left.
+    /// Stops the peer's sender, or cancels an open that is still pending.
     Cancel {
-        /// Which.
+        /// Stream to cancel.
         stream: StreamId,
     },
     /// Clean end of the sender's direction.
     End {
-        /// Which.
+        /// Stream to half-close.
         stream: StreamId,
     },
-    /// End of the sender's direction by a failure.
+    /// Ends the sender's direction with an error.
     Fail {
-        /// Which.
+        /// Stream that failed.
         stream: StreamId,
-        /// Why.
-        why: Box<FailWhy>,
+        /// Cause of the failure.
+        reason: Box<FailReason>,
     },
-    /// Asks for a pong with the same number.
+    /// Keepalive probe.
     Ping(u64),
-    /// Answers a ping.
+    /// Echoes the number from a `Ping`.
     Pong(u64),
-    /// Nothing follows.
-    Goodbye(Closing),
+    /// Final frame of a graceful link close.
+    Goodbye(CloseReason),
 }
 
-/// How a direction ended without an end.
+/// Cause of an abnormal stream end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FailWhy {
-    /// The sender said why.
-    Fault(Fault),
-    /// The sender vanished.
+pub enum FailReason {
+    /// The sender reported an error.
+    Error(RpcError),
+    /// The sender was dropped without ending the stream.
     Dropped(String),
 }
 
-/// Why a link is closed, or was never opened.
+/// Reason for closing a link or rejecting a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Closing {
-    /// No streams for a while; dial again when needed.
+pub enum CloseReason {
+    /// The idle timeout expired. The peer may redial.
     Idle,
-    /// There is a better link between the two nodes; use that.
+    /// Another link between the two nodes supersedes this one.
     Duplicate,
-    /// The node is going away.
+    /// The node is shutting down.
     Leaving,
-    /// The addressed node lives in another incarnation.
+    /// The dialer's own or target incarnation is not current.
     Stale {
-        /// The one it lives in.
+        /// The current incarnation.
         current: Incarnation,
     },
-    /// Anything else, for people.
-    Refused(String),
+    /// The handshake was rejected, with a human-readable reason.
+    #[serde(rename = "Refused")]
+    Rejected(String),
 }
 
-/// What an opener asks for.
+/// Header of an `Open` frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OpenHead {
-    /// Where to.
+pub struct OpenHeader {
+    /// Target endpoint.
     pub endpoint: EndpointName,
-    /// Request, deadline, tenant, priority.
+    /// Request ID, deadline, tenant and priority.
     pub context: Context,
 }
 
-/// What kind of process speaks.
+/// Kind of process at one end of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Party {
+pub enum PeerKind {
     /// A node of the cluster.
     Node,
-    /// A tool that only opens streams.
+    /// A non-member, such as the CLI, that only opens streams.
     Client,
 }
 
-/// Who speaks, what it can do, whom it means.
+/// Handshake message with the sender's identity and limits.
+///
+/// The wire names of required fields must stay stable so that any two versions can report a
+/// protocol mismatch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// Lowest and highest protocol version.
     pub protocol: (u16, u16),
-    /// Node or tool.
-    pub party: Party,
-    /// Its name; for a tool any name.
+    /// Whether the sender is a node or a client.
+    pub party: PeerKind,
+    /// The sender's name. Arbitrary for clients.
     pub node: NodeId,
-    /// Its life; 0 for a tool.
+    /// The sender's incarnation. Zero for clients.
     pub incarnation: Incarnation,
-    /// Name and version of its software, for people.
+    /// Software name and version, for diagnostics.
     pub software: String,
-    /// Whom the dialer means: the node and its life. A tool and the answering side mean nobody.
-    pub wanted: Option<(NodeId, Incarnation)>,
-    /// Largest payload it takes, bytes.
-    pub payload_max: u32,
-    /// Frames of one direction of a stream that it takes before it gives credits back.
+    /// Node that the dialer expects to reach. `None` for clients and acceptors.
+    pub target: Option<(NodeId, Incarnation)>,
+    /// Largest accepted payload in bytes.
+    #[serde(rename = "payload_max")]
+    pub max_payload: u32,
+    /// Per-stream receive window in frames.
     pub window: u32,
-    /// Bytes of the same. A frame takes at least `window_bytes / window`, at most three quarters of `window_bytes`.
+    /// Per-stream receive window in bytes.
     #[serde(default)]
     pub window_bytes: u32,
 }
 
 impl Hello {
-    /// The hello of this software, addressed to nobody.
+    /// Creates a `Hello` with this build's limits and no target.
     #[must_use]
-    pub fn new(party: Party, node: NodeId, incarnation: Incarnation, software: String) -> Self {
+    pub fn new(party: PeerKind, node: NodeId, incarnation: Incarnation, software: String) -> Self {
         Self {
             protocol: PROTOCOL,
             party,
             node,
             incarnation,
             software,
-            wanted: None,
-            payload_max: u32::try_from(limits::FRAME_PAYLOAD_MAX).unwrap_or(u32::MAX),
+            target: None,
+            max_payload: u32::try_from(limits::MAX_FRAME_PAYLOAD).unwrap_or(u32::MAX),
             window: u32::try_from(limits::STREAM_WINDOW_FRAMES).unwrap_or(u32::MAX),
             window_bytes: u32::try_from(limits::STREAM_WINDOW_BYTES).unwrap_or(u32::MAX),
         }
     }
 }
 
-/// The protocol version that both speak, or a sentence that names both ranges.
-pub fn settle(ours: &Hello, theirs: &Hello) -> Result<u16, String> {
-    let highest = ours.protocol.1.min(theirs.protocol.1);
-    if highest < ours.protocol.0.max(theirs.protocol.0) {
+/// Returns the highest protocol version that both sides support.
+///
+/// # Errors
+/// Fails if the version ranges do not overlap or the peer's limits are unusable.
+pub fn negotiate_version(local: &Hello, peer: &Hello) -> Result<u16, String> {
+    let highest = local.protocol.1.min(peer.protocol.1);
+    if highest < local.protocol.0.max(peer.protocol.0) {
         return Err(format!(
-            "{} ({}) speaks link protocol {} to {}, {} ({}) speaks {} to {}",
-            ours.node,
-            ours.software,
-            ours.protocol.0,
-            ours.protocol.1,
-            theirs.node,
-            theirs.software,
-            theirs.protocol.0,
-            theirs.protocol.1
+            "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}",
+            local.node,
+            local.software,
+            local.protocol.0,
+            local.protocol.1,
+            peer.node,
+            peer.software,
+            peer.protocol.0,
+            peer.protocol.1
         ));
     }
-    if theirs.window == 0 || theirs.window_bytes < 4 || theirs.payload_max == 0 {
-        return Err(format!("{} takes no frames: windows and payload limit must be above zero", theirs.node));
+    if peer.window == 0 || peer.window_bytes < 4 || peer.max_payload == 0 {
+        return Err(format!("{} advertised an unusable window or payload limit", peer.node));
     }
     Ok(highest)
 }
 
-// Frames are moved once for each token; what makes one large is boxed.
+// A frame is moved for every token, so large variants are boxed.
 const _: () = assert!(size_of::<Frame>() <= 48);
 
 #[cfg(test)]
@@ -202,16 +211,16 @@ mod tests {
 
     fn hello(protocol: (u16, u16)) -> Hello {
         let node = NodeId::new("a").unwrap();
-        Hello { protocol, ..Hello::new(Party::Node, node, Incarnation(1), "test 1".into()) }
+        Hello { protocol, ..Hello::new(PeerKind::Node, node, Incarnation(1), "test 1".into()) }
     }
 
     #[test]
-    fn the_highest_common_version_is_taken_and_a_gap_is_named() {
-        assert_eq!(settle(&hello((1, 3)), &hello((2, 5))), Ok(3));
-        assert_eq!(settle(&hello((2, 2)), &hello((1, 2))), Ok(2));
-        let gap = settle(&hello((1, 2)), &hello((3, 4))).unwrap_err();
-        assert!(gap.contains("1 to 2") && gap.contains("3 to 4"), "{gap}");
-        assert!(settle(&hello((1, 1)), &Hello { window: 0, ..hello((1, 1)) }).is_err());
-        assert!(settle(&hello((1, 1)), &Hello { window_bytes: 0, ..hello((1, 1)) }).is_err());
+    fn negotiates_highest_common_version_or_reports_mismatch() {
+        assert_eq!(negotiate_version(&hello((1, 3)), &hello((2, 5))), Ok(3));
+        assert_eq!(negotiate_version(&hello((2, 2)), &hello((1, 2))), Ok(2));
+        let mismatch = negotiate_version(&hello((1, 2)), &hello((3, 4))).unwrap_err();
+        assert!(mismatch.contains("1 to 2") && mismatch.contains("3 to 4"), "{mismatch}");
+        assert!(negotiate_version(&hello((1, 1)), &Hello { window: 0, ..hello((1, 1)) }).is_err());
+        assert!(negotiate_version(&hello((1, 1)), &Hello { window_bytes: 0, ..hello((1, 1)) }).is_err());
     }
 }

@@ -1,15 +1,14 @@
 //! Seeds for fuzz tests: fixed by default, random for as long as `STARLING_FUZZ_SECONDS` specifies.
 //!
-//! A failing run prints its seed; `STARLING_FUZZ_SEED` runs that one alone.
-//! Only in tests, which draw their seeds and look at the clock.
+//! A failing run prints its seed. Set `STARLING_FUZZ_SEED` to reproduce it.
 
 use std::time::Duration;
 use std::time::Instant;
 
-/// Numbers that follow from a seed (splitmix64).
-pub(crate) struct Random(u64);
+/// SplitMix64 generator.
+pub(crate) struct FuzzRng(u64);
 
-impl Random {
+impl FuzzRng {
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -18,21 +17,20 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`; 0 for 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound.max(1) as u64) as usize
     }
 
-    /// One of a few things.
-    pub(crate) fn of<'a, T>(&mut self, things: &'a [T]) -> &'a T {
-        &things[self.below(things.len())]
+    pub(crate) fn choose<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
     }
 }
 
-/// Says the seed when a run ends by a panic.
-struct Running(&'static str, u64);
+/// Prints the seed if the run panics.
+struct SeedReporter(&'static str, u64);
 
-impl Drop for Running {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}: failed with STARLING_FUZZ_SEED={}", self.0, self.1);
@@ -40,35 +38,35 @@ impl Drop for Running {
     }
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_u64(name: &str) -> Option<u64> {
     std::env::var_os(name).map(|value| value.to_string_lossy().parse().expect(name))
 }
 
 /// Chooses and prints the seed of a fuzz test.
 pub(crate) fn initial_seed() -> u64 {
-    let random = || number("STARLING_FUZZ_SECONDS").map(|_| rand::random::<u64>() >> 1);
-    let seed = number("STARLING_FUZZ_SEED").or_else(random).unwrap_or(1);
+    let random = || env_u64("STARLING_FUZZ_SECONDS").map(|_| rand::random::<u64>() >> 1);
+    let seed = env_u64("STARLING_FUZZ_SEED").or_else(random).unwrap_or(1);
     eprintln!("initial seed: {seed}");
     seed
 }
 
-/// Runs `test` at least `runs` times and as long as the environment asks for.
-pub(crate) fn seeds(what: &'static str, runs: u32, mut test: impl FnMut(&mut Random)) {
+/// Runs `test` at least `runs` times and for at least `STARLING_FUZZ_SECONDS`.
+pub(crate) fn run_seeds(name: &'static str, runs: u32, mut test: impl FnMut(&mut FuzzRng)) {
     let mut run = |seed: u64| {
-        let _running = Running(what, seed);
-        test(&mut Random(seed));
+        let _reporter = SeedReporter(name, seed);
+        test(&mut FuzzRng(seed));
     };
-    if let Some(seed) = number("STARLING_FUZZ_SEED") {
+    if let Some(seed) = env_u64("STARLING_FUZZ_SEED") {
         return run(seed);
     }
-    let (start, limit) = (Instant::now(), Duration::from_secs(number("STARLING_FUZZ_SECONDS").unwrap_or(0)));
-    let mut seeds = Random(initial_seed());
+    let (start, duration) = (Instant::now(), Duration::from_secs(env_u64("STARLING_FUZZ_SECONDS").unwrap_or(0)));
+    let mut seeds = FuzzRng(initial_seed());
     let mut done = 0u64;
-    while done < u64::from(runs) || start.elapsed() < limit {
+    while done < u64::from(runs) || start.elapsed() < duration {
         run(seeds.next());
         done += 1;
     }
-    if !limit.is_zero() {
-        eprintln!("{what}: {done} runs in {:?}", start.elapsed());
+    if !duration.is_zero() {
+        eprintln!("{name}: {done} runs in {:?}", start.elapsed());
     }
 }

@@ -1,6 +1,4 @@
-//! What stands on a link, byte by byte: frames, their codec, the limits, and the version handshake.
-//!
-//! All of it is pure; [`super::link`] feeds it from sockets.
+//! Link wire protocol: frame types, codec and version negotiation.
 
 mod codec;
 mod frame;
@@ -10,14 +8,14 @@ pub(crate) mod fuzz;
 pub use codec::Decoder;
 pub use codec::WireError;
 pub use codec::encode;
-pub use codec::encode_data_head;
-pub use codec::encode_head;
-pub use frame::Closing;
-pub use frame::FailWhy;
+pub use codec::encode_data_header;
+pub use codec::encode_header;
+pub use frame::CloseReason;
+pub use frame::FailReason;
 pub use frame::Frame;
 pub use frame::Hello;
-pub use frame::OpenHead;
+pub use frame::OpenHeader;
 pub use frame::PROTOCOL;
-pub use frame::Party;
+pub use frame::PeerKind;
 pub use frame::StreamId;
-pub use frame::settle;
+pub use frame::negotiate_version;

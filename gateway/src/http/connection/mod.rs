@@ -1,8 +1,8 @@
 //! The accept loop and the lifecycle of an HTTP/1 or HTTP/2 connection.
 //!
-//! The accept loop never waits for a client: at the connection limit it evicts an idle connection (see [`table`]).
-//! A client that closes its sending side counts as disconnected, so its request is cancelled without waiting for a
-//! write to fail.
+//! The accept loop never waits for a client: at the connection limit it evicts an idle connection
+//! (see [`table`]). A client that closes its sending side counts as disconnected, so its request is
+//! cancelled without waiting for a write to fail.
 
 mod request_body;
 mod table;
@@ -86,19 +86,20 @@ struct Server {
 impl Connections {
     pub(crate) fn new(router: Router, limits: Limits) -> Self {
         let mut builder = Builder::new(StreamExecutor { write_timeout: limits.write_timeout });
-        // `Connection::idle_for` enforces the header timeout for both protocols. With `writev`, hyper holds response
-        // chunks until they are written instead of copying them, which the write timeout relies on.
-        builder.http1().header_read_timeout(None).max_buf_size(limits.header_size_max).writev(true);
+        // `Connection::idle_for` enforces the header timeout for both protocols. With `writev`,
+        // hyper holds response chunks until they are written instead of copying them, which the
+        // write timeout relies on.
+        builder.http1().header_read_timeout(None).max_buf_size(limits.max_header_size).writev(true);
         builder
             .http2()
             .timer(TokioTimer::new())
             .keep_alive_interval(HTTP2_PING_INTERVAL)
-            .max_concurrent_streams(limits.http2_streams_max)
-            .max_header_list_size(limits.header_size_max as u32)
+            .max_concurrent_streams(limits.max_http2_streams)
+            .max_header_list_size(limits.max_header_size as u32)
             .max_send_buf_size(HTTP2_SEND_BUFFER);
         Self {
             server: Arc::new(Server { router, limits, builder, closing: watch::Sender::new(false) }),
-            table: ConnectionTable::new(limits.connections_max),
+            table: ConnectionTable::new(limits.max_connections),
             tasks: JoinSet::new(),
             last_warning: None,
         }
@@ -117,13 +118,15 @@ impl Connections {
                 Err(error) => self.recover(&error).await,
             };
             if evicted {
-                // An evicted task ends at its next poll. Joining a task keeps the number of descriptors bounded.
+                // An evicted task ends at its next poll. Joining a task keeps the number of
+                // descriptors bounded.
                 self.tasks.join_next().await;
             }
         }
     }
 
-    /// Handles an `accept` error. Returns whether a connection was evicted to free a file descriptor.
+    /// Handles an `accept` error. Returns whether a connection was evicted to free a file
+    /// descriptor.
     async fn recover(&mut self, error: &io::Error) -> bool {
         if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
             return false;
@@ -216,8 +219,8 @@ impl Server {
 }
 
 fn configure_socket(stream: &TcpStream) -> io::Result<()> {
-    // Otherwise the kernel queues megabytes for a stalled client, and hides a slow reader's progress until a third
-    // of that queue has drained.
+    // Otherwise the kernel queues megabytes for a stalled client, and hides a slow reader's
+    // progress until a third of that queue has drained.
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 << 10)?;
     stream.set_nodelay(true)

@@ -1,7 +1,7 @@
-//! Discards the unread part of a request body after an early refusal.
+//! Discards the unread part of a request body after an early rejection.
 //!
-//! Many clients send the whole body before they read the response, and would see a connection reset instead of the
-//! refusal if the server stopped reading.
+//! Many clients send the whole body before they read the response, and would see a connection reset
+//! instead of the error if the server stopped reading.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use crate::Limits;
 
 /// The most that is discarded, as a multiple of the body size limit.
 const DISCARD_FACTOR: usize = 4;
-/// A client that pauses this long gets its refusal without further delay.
-const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A client that pauses this long gets its response without further delay.
+const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request body shared between the handler and the connection.
 #[derive(Clone)]
@@ -58,12 +58,13 @@ impl RequestBody {
         Self(Arc::new(Mutex::new(State { body, progress })))
     }
 
-    /// Reads what the handler left. Returns true if the body ended, so that the connection can be reused.
+    /// Reads what the handler left. Returns true if the body ended, so that the connection can be
+    /// reused.
     pub(super) async fn discard_rest(mut self, limits: &Limits) -> bool {
         let deadline = Instant::now() + limits.body_timeout;
         let mut discarded = 0;
-        while self.state().progress == Progress::Reading && discarded <= limits.body_size_max * DISCARD_FACTOR {
-            match timeout_at(deadline.min(Instant::now() + DISCARD_PAUSE_MAX), self.frame()).await {
+        while self.state().progress == Progress::Reading && discarded <= limits.max_body_size * DISCARD_FACTOR {
+            match timeout_at(deadline.min(Instant::now() + DISCARD_IDLE_TIMEOUT), self.frame()).await {
                 Ok(Some(Ok(frame))) => discarded += frame.data_ref().map_or(0, Bytes::len),
                 _ => break,
             }

@@ -1,11 +1,13 @@
 //! Tracks open connections and chooses which to evict.
 //!
-//! A connection is *unauthenticated* until one of its requests is admitted, *busy* while an admitted request is open,
-//! and *idle* afterwards. Busy connections are never evicted, and a [`Quota`] bounds their number. The table has
-//! headroom beyond that quota, so a new connection always gets in to send a health check or receive a 503.
+//! A connection is *unauthenticated* until one of its requests is admitted, *busy* while an
+//! admitted request is open, and *idle* afterwards. Busy connections are never evicted, and a
+//! [`Quota`] bounds their number. The table has headroom beyond that quota, so a new connection
+//! always gets in to send a health check or receive a 503.
 //!
-//! Eviction takes the least recently used unauthenticated connection. The newest ones, as many as the headroom, are
-//! spared because their requests may still be in transit; then the tenant with the most idle connections loses one.
+//! Eviction takes the least recently used unauthenticated connection. The newest ones, as many as
+//! the headroom, are spared because their requests may still be in transit; then the tenant with
+//! the most idle connections loses one.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -31,7 +33,7 @@ use crate::quota::Resource;
 use crate::quota::Tenant;
 
 /// Pending HTTP/2 responses to requests without a permit, not counting one per connection.
-const UNADMITTED_STREAMS_MAX: usize = 1024;
+const MAX_UNADMITTED_STREAMS: usize = 1024;
 
 /// The open connections of one listener.
 pub(super) struct ConnectionTable {
@@ -44,7 +46,8 @@ pub(super) struct ConnectionTable {
     queues: Mutex<EvictionQueues>,
 }
 
-/// One LRU queue of eviction signals per tenant; `None` is the queue of unauthenticated connections.
+/// One LRU queue of eviction signals per tenant; `None` is the queue of unauthenticated
+/// connections.
 #[derive(Default)]
 struct EvictionQueues {
     by_tenant: HashMap<Option<Arc<str>>, BTreeMap<u64, Arc<Notify>>>,
@@ -117,14 +120,14 @@ impl EvictionQueues {
 }
 
 impl ConnectionTable {
-    pub(super) fn new(connections_max: usize) -> Arc<Self> {
-        let headroom = (connections_max / 8).clamp(8, 512);
+    pub(super) fn new(max_connections: usize) -> Arc<Self> {
+        let headroom = (max_connections / 8).clamp(8, 512);
         Arc::new(Self {
-            capacity: connections_max + headroom,
+            capacity: max_connections + headroom,
             headroom,
             open: AtomicUsize::new(0),
-            busy: Quota::new(Resource { capacity: connections_max, unit: "connections", flag: "max-connections" }),
-            unadmitted_streams: Arc::new(Semaphore::new(UNADMITTED_STREAMS_MAX)),
+            busy: Quota::new(Resource { capacity: max_connections, unit: "connections", flag: "max-connections" }),
+            unadmitted_streams: Arc::new(Semaphore::new(MAX_UNADMITTED_STREAMS)),
             queues: Mutex::default(),
         })
     }
@@ -193,7 +196,8 @@ impl Connection {
         self.eviction.notified().await;
     }
 
-    /// Resolves once no request has been open for `before_first` on a new connection, or `between` on a used one.
+    /// Resolves once no request has been open for `before_first` on a new connection, or `between`
+    /// on a used one.
     pub(super) async fn idle_for(&self, before_first: Duration, between: Duration) {
         loop {
             let remaining = match &*lock(&self.state) {
@@ -227,8 +231,8 @@ impl OpenRequest {
         Ok(())
     }
 
-    /// Whether an HTTP/2 stream may stay open for its response. Without this bound, a client with no API key could
-    /// pin an unread response on every stream of every connection.
+    /// Whether an HTTP/2 stream may stay open for its response. Without this bound, a client with
+    /// no API key could pin an unread response on every stream of every connection.
     pub(super) fn reserve_stream(&self) -> bool {
         if self.admitted.load(Ordering::Relaxed) || lock(&self.connection.state).open_requests == 1 {
             return true;
@@ -289,7 +293,7 @@ mod tests {
         let noisy = table.register();
         let requests = std::iter::repeat_with(|| noisy.connection().open_request());
         let held: Vec<_> = requests.take(5_000).filter(|request| request.reserve_stream()).collect();
-        assert_eq!(held.len(), UNADMITTED_STREAMS_MAX + 1);
+        assert_eq!(held.len(), MAX_UNADMITTED_STREAMS + 1);
         assert!(table.register().connection().open_request().reserve_stream());
     }
 }

@@ -1,9 +1,10 @@
 //! A write timeout that covers both TCP backpressure and HTTP/2 flow control.
 //!
-//! hyper stops polling a response body that it cannot write, so the body cannot time itself out. Instead, every chunk
-//! reports when hyper consumes it, and a watchdog drops the writing future when chunks are pending and none advances.
-//! That future is the connection for HTTP/1 and a single stream for HTTP/2, so a stalled stream does not affect others
-//! that a proxy multiplexes on the same connection.
+//! hyper stops polling a response body that it cannot write, so the body cannot time itself out.
+//! Instead, every chunk reports when hyper consumes it, and a watchdog drops the writing future
+//! when chunks are pending and none advances. That future is the connection for HTTP/1 and a single
+//! stream for HTTP/2, so a stalled stream does not affect others that a proxy multiplexes on the
+//! same connection.
 
 use std::pin::Pin;
 use std::pin::pin;
@@ -44,7 +45,8 @@ struct WriteProgress {
     flushed: AtomicWaker,
 }
 
-/// Runs `writer` until it ends, or until a [`MonitoredBody`] that it created has stalled for `timeout`.
+/// Runs `writer` until it ends, or until a [`MonitoredBody`] that it created has stalled for
+/// `timeout`.
 pub(super) async fn with_write_timeout(timeout: Duration, writer: impl Future<Output = ()>) {
     let progress = Arc::new(WriteProgress::default());
     let watchdog = async {
@@ -63,7 +65,8 @@ pub(super) async fn with_write_timeout(timeout: Duration, writer: impl Future<Ou
     }
 }
 
-/// Spawns each HTTP/2 stream with a write timeout of its own. A stream's task ends with its connection.
+/// Spawns each HTTP/2 stream with a write timeout of its own. A stream's task ends with its
+/// connection.
 #[derive(Clone)]
 pub(super) struct StreamExecutor {
     pub(super) write_timeout: Duration,
@@ -82,7 +85,8 @@ pub(super) struct MonitoredBody {
     ended: bool,
     progress: Arc<WriteProgress>,
     request: Arc<OpenRequest>,
-    /// An HTTP/2 stream cannot be reset once its end is queued, so the end waits until all data is written.
+    /// An HTTP/2 stream cannot be reset once its end is queued, so the end waits until all data is
+    /// written.
     flush_before_end: bool,
 }
 

@@ -1,52 +1,52 @@
-//! Each way of asking for a form, and what is said of a wrong one.
+//! Tests for parsing structured output options.
 
 use serde_json::json;
 
 use super::*;
 
-fn asked(body: &Value) -> Read {
-    let mut fields = Fields::parse(body.to_string().as_bytes(), &ValueBudget::new(usize::MAX)).expect("an object");
-    let asked = read(&mut fields)?;
-    fields.finish(&[]).expect("all is read");
-    Ok(asked)
+fn parse_body(body: &Value) -> ParseResult {
+    let mut fields = FieldReader::parse(body.to_string().as_bytes(), &ValueBudget::new(usize::MAX)).expect("an object");
+    let requested = parse(&mut fields)?;
+    fields.finish(&[]).expect("no unread fields");
+    Ok(requested)
 }
 
 #[test]
-fn every_way_of_asking_gives_its_guide_and_the_name_of_its_field() {
+fn every_option_yields_its_constraint_and_field_path() {
     let schema = json!({"type": "object", "properties": {"b": {"type": "string"}, "a": {"type": "integer"}}});
-    let guide = Guide::Schema(schema.to_string());
+    let constraint = StructuredOutput::Schema(schema.to_string());
     assert!(schema.to_string().find("\"b\"") < schema.to_string().find("\"a\""), "properties keep their order");
-    let described = json!({"name": "a_b-1", "description": "d", "strict": true, "schema": schema});
-    let choice = Guide::Choice(vec!["a".to_owned(), "b".to_owned()]);
-    let grammar = Guide::Grammar("start: \"a\"".to_owned());
-    for (body, guide, field) in [
+    let json_schema = json!({"name": "a_b-1", "description": "d", "strict": true, "schema": schema});
+    let choice = StructuredOutput::Choice(vec!["a".to_owned(), "b".to_owned()]);
+    let grammar = StructuredOutput::Grammar("start: \"a\"".to_owned());
+    for (body, constraint, field) in [
         (
-            json!({"response_format": {"type": "json_schema", "json_schema": described}}),
-            &guide,
+            json!({"response_format": {"type": "json_schema", "json_schema": json_schema}}),
+            &constraint,
             "response_format.json_schema.schema",
         ),
-        (json!({"response_format": {"type": "json_object"}}), &Guide::Object, "response_format"),
-        (json!({"structured_outputs": {"json": schema}}), &guide, "structured_outputs.json"),
-        (json!({"structured_outputs": {"regex": "a+"}}), &Guide::Regex("a+".to_owned()), "structured_outputs.regex"),
+        (json!({"response_format": {"type": "json_object"}}), &StructuredOutput::Object, "response_format"),
+        (json!({"structured_outputs": {"json": schema}}), &constraint, "structured_outputs.json"),
+        (json!({"structured_outputs": {"regex": "a+"}}), &StructuredOutput::Regex("a+".to_owned()), "structured_outputs.regex"),
         (json!({"structured_outputs": {"choice": ["a", "b"]}}), &choice, "structured_outputs.choice"),
         (json!({"structured_outputs": {"grammar": "start: \"a\""}}), &grammar, "structured_outputs.grammar"),
-        (json!({"structured_outputs": {"json_object": true}}), &Guide::Object, "structured_outputs.json_object"),
-        (json!({"guided_json": schema}), &guide, "guided_json"),
-        (json!({"guided_json": schema.to_string()}), &guide, "guided_json"),
-        (json!({"guided_regex": "a+"}), &Guide::Regex("a+".to_owned()), "guided_regex"),
+        (json!({"structured_outputs": {"json_object": true}}), &StructuredOutput::Object, "structured_outputs.json_object"),
+        (json!({"guided_json": schema}), &constraint, "guided_json"),
+        (json!({"guided_json": schema.to_string()}), &constraint, "guided_json"),
+        (json!({"guided_regex": "a+"}), &StructuredOutput::Regex("a+".to_owned()), "guided_regex"),
         (json!({"guided_choice": ["a", "b"]}), &choice, "guided_choice"),
         (json!({"guided_grammar": "start: \"a\""}), &grammar, "guided_grammar"),
     ] {
-        assert_eq!(asked(&body), Ok(Some(Asked { guide: guide.clone(), field })), "{body}");
+        assert_eq!(parse_body(&body), Ok(Some(StructuredOutputParam { constraint: constraint.clone(), field })), "{body}");
     }
     for body in [json!({}), json!({"response_format": {"type": "text"}}), json!({"guided_json": null})] {
-        assert_eq!(asked(&body), Ok(None), "{body}");
+        assert_eq!(parse_body(&body), Ok(None), "{body}");
     }
 }
 
 #[test]
-fn what_is_wrong_is_named_with_the_fields_around_it() {
-    let format = |described: Value| json!({"response_format": {"type": "json_schema", "json_schema": described}});
+fn errors_name_the_field_path() {
+    let format = |json_schema: Value| json!({"response_format": {"type": "json_schema", "json_schema": json_schema}});
     for (body, param) in [
         (json!({"response_format": "json"}), "response_format"),
         (json!({"response_format": {}}), "response_format.type"),
@@ -68,20 +68,20 @@ fn what_is_wrong_is_named_with_the_fields_around_it() {
         (json!({"guided_regex": "a".repeat(100_000)}), "guided_regex"),
         (json!({"guided_regex": "a", "response_format": {"type": "json_object"}}), "guided_regex"),
     ] {
-        assert_eq!(asked(&body).expect_err("refused").param(), Some(param), "{body}");
+        assert_eq!(parse_body(&body).expect_err("rejected").param(), Some(param), "{body}");
     }
 }
 
 #[test]
-fn a_workers_refusal_bears_the_clients_name() {
-    let refusal = |param: Option<&str>| GenerateError::Invalid {
-        message: "`guide` cannot be followed: why".to_owned(),
+fn worker_errors_name_the_client_field() {
+    let rejection = |param: Option<&str>| GenerateError::Invalid {
+        message: "`guide` is invalid: reason".to_owned(),
         param: param.map(str::to_owned),
     };
-    let message = "`guided_json` cannot be followed: why".to_owned();
+    let message = "`guided_json` is invalid: reason".to_owned();
     let error = GenerateError::Invalid { message, param: Some("guided_json".to_owned()) };
-    assert_eq!(named(refusal(Some("guide")), Some("guided_json")), error);
-    assert_eq!(named(refusal(None), Some("guided_json")), error);
-    assert_eq!(named(refusal(Some("prompt")), Some("guided_json")), refusal(Some("prompt")));
-    assert_eq!(named(refusal(None), None), refusal(None));
+    assert_eq!(with_client_field_name(rejection(Some("guide")), Some("guided_json")), error);
+    assert_eq!(with_client_field_name(rejection(None), Some("guided_json")), error);
+    assert_eq!(with_client_field_name(rejection(Some("prompt")), Some("guided_json")), rejection(Some("prompt")));
+    assert_eq!(with_client_field_name(rejection(None), None), rejection(None));
 }

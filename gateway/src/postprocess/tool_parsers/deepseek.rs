@@ -1,108 +1,110 @@
-//! DeepSeek's marks. V3.1 writes `<｜tool▁call▁begin｜>NAME<｜tool▁sep｜>{…}<｜tool▁call▁end｜>`; V3 and R1 write the word
-//! `function` there, and the name and the arguments, fenced as code, behind the second mark.
+//! DeepSeek tool call parser.
+//!
+//! V3.1 emits `<｜tool▁call▁begin｜>NAME<｜tool▁sep｜>{…}<｜tool▁call▁end｜>`. V3 and R1 emit `function`
+//! before the separator, and the name and code-fenced arguments after it.
 
-use crate::postprocess::tag_scanner::Marks;
-use super::parser::Parser;
-use super::parser::Sink;
-use super::json::Extent;
-use super::json::JsonValue;
+use crate::postprocess::tag_scanner::TagScanner;
+use super::parser::ToolParser;
+use super::parser::ToolCallSink;
+use super::json::ValuePosition;
+use super::json::JsonValueScanner;
 
 const CALLS: &str = "<｜tool▁calls▁begin｜>";
 const CALLS_END: &str = "<｜tool▁calls▁end｜>";
 const CALL: &str = "<｜tool▁call▁begin｜>";
 const CALL_END: &str = "<｜tool▁call▁end｜>";
 const SEPARATOR: &str = "<｜tool▁sep｜>";
-pub(super) const MARKS: &[&str] = &[CALLS, CALLS_END, CALL, CALL_END, SEPARATOR];
+pub(super) const TAGS: &[&str] = &[CALLS, CALLS_END, CALL, CALL_END, SEPARATOR];
 
 #[derive(Debug)]
-pub(super) struct DeepSeek {
-    open: Marks,
-    place: Place,
-    /// What came since the last step and is not understood yet.
-    held: String,
+pub(super) struct DeepSeekParser {
+    open_tag: TagScanner,
+    state: ParserState,
+    /// Input since the last state transition.
+    pending: String,
 }
 
 #[derive(Debug)]
-enum Place {
+enum ParserState {
     Text,
-    Between,
-    Head,
+    BetweenCalls,
+    Header,
     Name,
-    /// Before the arguments, or behind them.
+    /// Before or after the arguments.
     Fence,
-    Arguments(JsonValue),
+    Arguments(JsonValueScanner),
 }
 
-impl Default for DeepSeek {
+impl Default for DeepSeekParser {
     fn default() -> Self {
-        Self { open: Marks::new(&[CALLS]), place: Place::Text, held: String::new() }
+        Self { open_tag: TagScanner::new(&[CALLS]), state: ParserState::Text, pending: String::new() }
     }
 }
 
-impl Parser for DeepSeek {
-    fn push(&mut self, c: char, out: &mut Sink<'_>) {
-        match &mut self.place {
-            Place::Text => {
+impl ToolParser for DeepSeekParser {
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
+        match &mut self.state {
+            ParserState::Text => {
                 let mut text = String::new();
-                if self.open.push(c, &mut text).is_some() {
-                    self.place = Place::Between;
+                if self.open_tag.push(c, &mut text).is_some() {
+                    self.state = ParserState::BetweenCalls;
                 }
-                return out.text(&text);
+                return out.push_text(&text);
             }
-            Place::Arguments(value) => {
-                out.arguments(c.encode_utf8(&mut [0; 4]));
-                if value.push(c) == Extent::Last {
-                    out.end();
-                    self.place = Place::Fence;
+            ParserState::Arguments(value) => {
+                out.push_arguments(c.encode_utf8(&mut [0; 4]));
+                if value.push(c) == ValuePosition::Last {
+                    out.end_call();
+                    self.state = ParserState::Fence;
                 }
                 return;
             }
-            Place::Between | Place::Head | Place::Name | Place::Fence => self.held.push(c),
+            ParserState::BetweenCalls | ParserState::Header | ParserState::Name | ParserState::Fence => self.pending.push(c),
         }
-        if let Some(next) = self.step(c, out) {
-            self.place = next;
-            self.held.clear();
+        if let Some(next) = self.next_state(c, out) {
+            self.state = next;
+            self.pending.clear();
         }
     }
 
-    fn finish(&mut self, out: &mut Sink<'_>) {
+    fn finish(&mut self, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        self.open.finish(&mut text);
-        if matches!(self.place, Place::Head | Place::Name) {
+        self.open_tag.finish(&mut text);
+        if matches!(self.state, ParserState::Header | ParserState::Name) {
             text.push_str(CALL);
-            text.push_str(&self.held);
+            text.push_str(&self.pending);
         }
-        out.text(&text);
+        out.push_text(&text);
     }
 }
 
-impl DeepSeek {
-    /// What comes next, when `held` has all that is needed to know it.
-    fn step(&self, c: char, out: &mut Sink<'_>) -> Option<Place> {
-        match &self.place {
-            Place::Between if self.held.ends_with(CALL) => Some(Place::Head),
-            Place::Between if self.held.ends_with(CALLS_END) => Some(Place::Text),
-            Place::Head => {
-                let name = self.held.strip_suffix(SEPARATOR)?.trim();
+impl DeepSeekParser {
+    /// Returns `None` while more input is needed.
+    fn next_state(&self, c: char, out: &mut ToolCallSink<'_>) -> Option<ParserState> {
+        match &self.state {
+            ParserState::BetweenCalls if self.pending.ends_with(CALL) => Some(ParserState::Header),
+            ParserState::BetweenCalls if self.pending.ends_with(CALLS_END) => Some(ParserState::Text),
+            ParserState::Header => {
+                let name = self.pending.strip_suffix(SEPARATOR)?.trim();
                 if name == "function" {
-                    return Some(Place::Name);
+                    return Some(ParserState::Name);
                 }
-                out.begin(name);
-                Some(Place::Fence)
+                out.begin_call(name);
+                Some(ParserState::Fence)
             }
-            Place::Name if c == '\n' => {
-                out.begin(self.held.trim());
-                Some(Place::Fence)
+            ParserState::Name if c == '\n' => {
+                out.begin_call(self.pending.trim());
+                Some(ParserState::Fence)
             }
-            Place::Fence if self.held.ends_with(CALL_END) => {
-                out.end();
-                Some(Place::Between)
+            ParserState::Fence if self.pending.ends_with(CALL_END) => {
+                out.end_call();
+                Some(ParserState::BetweenCalls)
             }
-            Place::Fence if c == '{' && out.open() => {
-                let mut value = JsonValue::default();
+            ParserState::Fence if c == '{' && out.in_call() => {
+                let mut value = JsonValueScanner::default();
                 value.push(c);
-                out.arguments("{");
-                Some(Place::Arguments(value))
+                out.push_arguments("{");
+                Some(ParserState::Arguments(value))
             }
             _ => None,
         }

@@ -1,12 +1,14 @@
-//! `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, with or without line ends between.
+//! GLM tool call parser:
+//! `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, with optional
+//! newlines.
 
 use std::sync::Arc;
 
-use crate::postprocess::tag_scanner::Marks;
-use super::parser::Parser;
-use super::parser::Sink;
+use crate::postprocess::tag_scanner::TagScanner;
+use super::parser::ToolParser;
+use super::parser::ToolCallSink;
 use super::parser::Tool;
-use super::xml_arguments::Values;
+use super::xml_arguments::XmlArgumentWriter;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";
@@ -14,97 +16,95 @@ const KEY: &str = "<arg_key>";
 const KEY_END: &str = "</arg_key>";
 const VALUE: &str = "<arg_value>";
 const VALUE_END: &str = "</arg_value>";
-pub(super) const MARKS: &[&str] = &[OPEN, CLOSE, KEY, KEY_END, VALUE, VALUE_END];
+pub(super) const TAGS: &[&str] = &[OPEN, CLOSE, KEY, KEY_END, VALUE, VALUE_END];
 
 #[derive(Debug)]
-pub(super) struct Glm {
-    place: Place,
-    marks: Marks,
-    /// A name that is being read.
-    held: String,
-    values: Values,
+pub(super) struct GlmParser {
+    state: ParserState,
+    scanner: TagScanner,
+    /// The partial function name or key.
+    pending: String,
+    arguments: XmlArgumentWriter,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ParserState {
     Text,
     Name,
     Key,
-    /// Behind a key.
-    Keyed,
+    AfterKey,
     Value,
-    /// Behind a value.
-    Inside,
+    AfterValue,
 }
 
-impl Place {
-    const fn marks(self) -> Marks {
-        Marks::new(match self {
+impl ParserState {
+    const fn scanner(self) -> TagScanner {
+        TagScanner::new(match self {
             Self::Text => &[OPEN],
-            Self::Name | Self::Inside => &[KEY, CLOSE],
+            Self::Name | Self::AfterValue => &[KEY, CLOSE],
             Self::Key => &[KEY_END],
-            Self::Keyed => &[VALUE],
+            Self::AfterKey => &[VALUE],
             Self::Value => &[VALUE_END],
         })
     }
 }
 
-impl Parser for Glm {
-    fn push(&mut self, c: char, out: &mut Sink<'_>) {
+impl ToolParser for GlmParser {
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        let found = self.marks.push(c, &mut text);
-        match self.place {
-            Place::Text => out.text(&text),
-            Place::Name | Place::Key => self.held.push_str(&text),
-            Place::Value => self.values.text(&text, out),
-            Place::Keyed | Place::Inside => {}
+        let found = self.scanner.push(c, &mut text);
+        match self.state {
+            ParserState::Text => out.push_text(&text),
+            ParserState::Name | ParserState::Key => self.pending.push_str(&text),
+            ParserState::Value => self.arguments.push_value(&text, out),
+            ParserState::AfterKey | ParserState::AfterValue => {}
         }
-        if let Some(mark) = found {
-            self.place = self.next(mark, out);
-            self.marks = self.place.marks();
-            self.held.clear();
+        if let Some(tag_index) = found {
+            self.state = self.next_state(tag_index, out);
+            self.scanner = self.state.scanner();
+            self.pending.clear();
         }
     }
 
-    fn finish(&mut self, out: &mut Sink<'_>) {
+    fn finish(&mut self, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        match self.place {
-            Place::Text => {
-                self.marks.finish(&mut text);
-                out.text(&text);
+        match self.state {
+            ParserState::Text => {
+                self.scanner.finish(&mut text);
+                out.push_text(&text);
             }
-            Place::Name => out.text(&format!("{OPEN}{}", self.held)),
-            Place::Value => self.values.cut(out),
-            Place::Key | Place::Keyed | Place::Inside => {}
+            ParserState::Name => out.push_text(&format!("{OPEN}{}", self.pending)),
+            ParserState::Value => self.arguments.flush_truncated(out),
+            ParserState::Key | ParserState::AfterKey | ParserState::AfterValue => {}
         }
     }
 }
 
-impl Glm {
-    pub(super) fn new(offered: Arc<[Tool]>) -> Self {
-        let place = Place::Text;
-        Self { place, marks: place.marks(), held: String::new(), values: Values::new(offered) }
+impl GlmParser {
+    pub(super) fn new(tools: Arc<[Tool]>) -> Self {
+        let state = ParserState::Text;
+        Self { state, scanner: state.scanner(), pending: String::new(), arguments: XmlArgumentWriter::new(tools) }
     }
 
-    fn next(&mut self, mark: usize, out: &mut Sink<'_>) -> Place {
-        match (self.place, mark) {
-            (Place::Text, _) => return Place::Name,
-            (Place::Name, _) => self.values.begin(self.held.trim(), out),
-            (Place::Key, _) => {
-                self.values.key(self.held.trim(), out);
-                return Place::Keyed;
+    fn next_state(&mut self, tag_index: usize, out: &mut ToolCallSink<'_>) -> ParserState {
+        match (self.state, tag_index) {
+            (ParserState::Text, _) => return ParserState::Name,
+            (ParserState::Name, _) => self.arguments.begin_call(self.pending.trim(), out),
+            (ParserState::Key, _) => {
+                self.arguments.begin_value(self.pending.trim(), out);
+                return ParserState::AfterKey;
             }
-            (Place::Keyed, _) => return Place::Value,
-            (Place::Value, _) => {
-                self.values.end(out);
-                return Place::Inside;
+            (ParserState::AfterKey, _) => return ParserState::Value,
+            (ParserState::Value, _) => {
+                self.arguments.end_value(out);
+                return ParserState::AfterValue;
             }
-            (Place::Inside, _) => {}
+            (ParserState::AfterValue, _) => {}
         }
-        if mark == 0 {
-            return Place::Key;
+        if tag_index == 0 {
+            return ParserState::Key;
         }
-        self.values.close(out);
-        Place::Text
+        self.arguments.end_call(out);
+        ParserState::Text
     }
 }

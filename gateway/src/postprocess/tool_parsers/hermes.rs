@@ -1,38 +1,39 @@
-//! `<tool_call>{"name": "f", "arguments": {…}}</tool_call>`, with a list of such objects allowed between the marks.
+//! Hermes tool call parser: `<tool_call>{"name": "f", "arguments": {…}}</tool_call>`. The tags may
+//! also enclose a list of calls.
 
-use crate::postprocess::tag_scanner::Marks;
-use super::parser::Parser;
-use super::parser::Sink;
-use super::json::CallObject;
-use super::json::Reading;
+use crate::postprocess::tag_scanner::TagScanner;
+use super::parser::ToolParser;
+use super::parser::ToolCallSink;
+use super::json::JsonCallParser;
+use super::json::ParseStatus;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";
-pub(super) const MARKS: &[&str] = &[OPEN, CLOSE];
+pub(super) const TAGS: &[&str] = &[OPEN, CLOSE];
 
 #[derive(Debug)]
-pub(super) struct Hermes {
-    open: Marks,
-    block: Option<Block>,
+pub(super) struct HermesParser {
+    open_tag: TagScanner,
+    block: Option<ToolCallBlock>,
 }
 
-/// What stands between the marks.
+/// Parsing state between the opening and closing tags.
 #[derive(Debug, Default)]
-struct Block {
-    object: Option<CallObject>,
-    /// Text that belongs to no call.
+struct ToolCallBlock {
+    object: Option<JsonCallParser>,
+    /// Text outside any call.
     raw: String,
-    called: bool,
+    has_call: bool,
 }
 
-impl Default for Hermes {
+impl Default for HermesParser {
     fn default() -> Self {
-        Self { open: Marks::new(&[OPEN]), block: None }
+        Self { open_tag: TagScanner::new(&[OPEN]), block: None }
     }
 }
 
-impl Parser for Hermes {
-    fn push(&mut self, c: char, out: &mut Sink<'_>) {
+impl ToolParser for HermesParser {
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
         if let Some(block) = &mut self.block {
             if block.push(c, out) {
                 self.block = None;
@@ -40,57 +41,57 @@ impl Parser for Hermes {
             return;
         }
         let mut text = String::new();
-        let found = self.open.push(c, &mut text);
-        out.text(&text);
-        self.block = found.map(|_| Block::default());
+        let found = self.open_tag.push(c, &mut text);
+        out.push_text(&text);
+        self.block = found.map(|_| ToolCallBlock::default());
     }
 
-    fn finish(&mut self, out: &mut Sink<'_>) {
+    fn finish(&mut self, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        self.open.finish(&mut text);
+        self.open_tag.finish(&mut text);
         if let Some(block) = self.block.take() {
-            block.give_back(&mut text);
+            block.flush_as_text(&mut text);
         }
-        out.text(&text);
+        out.push_text(&text);
     }
 }
 
-impl Block {
-    /// True when the block is closed. A closing mark inside an argument closes nothing.
-    fn push(&mut self, c: char, out: &mut Sink<'_>) -> bool {
+impl ToolCallBlock {
+    /// Returns true when the block closes. A closing tag inside an argument is ignored.
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) -> bool {
         if let Some(object) = &mut self.object {
             match object.push(c, out) {
-                Reading::More => {}
-                Reading::Done => {
-                    self.called = true;
+                ParseStatus::Incomplete => {}
+                ParseStatus::Complete => {
+                    self.has_call = true;
                     self.object = None;
                     self.raw.clear();
                 }
-                Reading::NoCall => self.raw.extend(self.object.take().map(CallObject::into_raw)),
+                ParseStatus::NotACall => self.raw.extend(self.object.take().map(JsonCallParser::into_raw)),
             }
             return false;
         }
         if c == '{' {
-            self.object = Some(CallObject::new(None));
+            self.object = Some(JsonCallParser::new(None));
             return false;
         }
         self.raw.push(c);
         let closed = self.raw.ends_with(CLOSE);
-        if closed && !self.called {
-            out.text(OPEN);
-            out.text(&self.raw);
+        if closed && !self.has_call {
+            out.push_text(OPEN);
+            out.push_text(&self.raw);
         }
         closed
     }
 
-    /// What the text ended with and is no call.
-    fn give_back(self, text: &mut String) {
-        let called = self.called || self.object.as_ref().is_some_and(CallObject::begun);
-        let rest = self.raw + &self.object.map(CallObject::into_raw).unwrap_or_default();
-        if called && CLOSE.starts_with(rest.trim_start()) {
+    /// Appends the part of an unclosed block that is not a call to `text`.
+    fn flush_as_text(self, text: &mut String) {
+        let has_call = self.has_call || self.object.as_ref().is_some_and(JsonCallParser::is_started);
+        let rest = self.raw + &self.object.map(JsonCallParser::into_raw).unwrap_or_default();
+        if has_call && CLOSE.starts_with(rest.trim_start()) {
             return;
         }
-        if !called {
+        if !has_call {
             text.push_str(OPEN);
         }
         text.push_str(&rest);

@@ -1,34 +1,33 @@
-//! Calls that a model writes as JSON objects, read character by character.
+//! Incremental parser for tool calls in JSON.
 //!
-//! Nothing is repaired or written anew: arguments come out as the model wrote them, so that a streamed answer and a
-//! whole one are equal, also when the answer was cut in the middle of one.
+//! Arguments are passed through without repair or reserialization, so streaming and non-streaming
+//! responses match even when the output is truncated.
 
 use std::sync::Arc;
 
-use super::parser::Sink;
+use super::parser::ToolCallSink;
 use super::parser::Tool;
 
-/// Where a character stands that was given to [`JsonValue::push`].
+/// Position of a character relative to the value being scanned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
-    /// In the value.
+pub(super) enum ValuePosition {
     Inside,
-    /// It ends the value.
+    /// The value's last character.
     Last,
-    /// The value ended before it.
-    Behind,
+    /// The value ended before this character.
+    After,
 }
 
-/// Finds the end of one JSON value, whose first character is no white space.
+/// Finds the end of a JSON value that has no leading whitespace.
 #[derive(Debug, Default)]
-pub(super) struct JsonValue {
+pub(super) struct JsonValueScanner {
     depth: u32,
     in_string: bool,
     escaped: bool,
 }
 
-impl JsonValue {
-    pub(super) fn push(&mut self, c: char) -> Extent {
+impl JsonValueScanner {
+    pub(super) fn push(&mut self, c: char) -> ValuePosition {
         if self.in_string {
             match c {
                 _ if self.escaped => self.escaped = false,
@@ -36,73 +35,72 @@ impl JsonValue {
                 '"' => self.in_string = false,
                 _ => {}
             }
-            return if self.in_string || self.depth > 0 { Extent::Inside } else { Extent::Last };
+            return if self.in_string || self.depth > 0 { ValuePosition::Inside } else { ValuePosition::Last };
         }
         match c {
             '"' => self.in_string = true,
             '{' | '[' => self.depth += 1,
-            '}' | ']' if self.depth == 1 => return Extent::Last,
+            '}' | ']' if self.depth == 1 => return ValuePosition::Last,
             '}' | ']' if self.depth > 0 => self.depth -= 1,
-            _ if self.depth == 0 && (matches!(c, '}' | ']' | ',') || c.is_whitespace()) => return Extent::Behind,
+            _ if self.depth == 0 && (matches!(c, '}' | ']' | ',') || c.is_whitespace()) => return ValuePosition::After,
             _ => {}
         }
-        Extent::Inside
+        ValuePosition::Inside
     }
 }
 
-/// Reads the text of a JSON string behind its opening quote.
+/// Unescapes a JSON string, starting after its opening quote.
 #[derive(Debug, Default)]
-struct JsonString {
-    escape: Escape,
-    /// The first half of a character that is written as two.
-    high: Option<u16>,
+struct JsonStringDecoder {
+    escape: EscapeState,
+    high_surrogate: Option<u16>,
 }
 
 #[derive(Debug, Default)]
-enum Escape {
+enum EscapeState {
     #[default]
     None,
-    Begun,
+    Backslash,
     Hex {
         digits: u8,
         unit: u16,
     },
 }
 
-impl JsonString {
+impl JsonStringDecoder {
     /// True when `c` closes the string.
     fn push(&mut self, c: char, out: &mut String) -> bool {
         match std::mem::take(&mut self.escape) {
-            Escape::None if c == '"' => {
-                self.lone(out);
+            EscapeState::None if c == '"' => {
+                self.flush_lone_surrogate(out);
                 return true;
             }
-            Escape::None if c == '\\' => self.escape = Escape::Begun,
-            Escape::None => self.plain(c, out),
-            Escape::Begun => match c {
-                'u' => self.escape = Escape::Hex { digits: 0, unit: 0 },
-                'n' => self.plain('\n', out),
-                't' => self.plain('\t', out),
-                'r' => self.plain('\r', out),
-                'b' => self.plain('\u{8}', out),
-                'f' => self.plain('\u{c}', out),
-                c => self.plain(c, out),
+            EscapeState::None if c == '\\' => self.escape = EscapeState::Backslash,
+            EscapeState::None => self.push_literal(c, out),
+            EscapeState::Backslash => match c {
+                'u' => self.escape = EscapeState::Hex { digits: 0, unit: 0 },
+                'n' => self.push_literal('\n', out),
+                't' => self.push_literal('\t', out),
+                'r' => self.push_literal('\r', out),
+                'b' => self.push_literal('\u{8}', out),
+                'f' => self.push_literal('\u{c}', out),
+                c => self.push_literal(c, out),
             },
-            Escape::Hex { digits, unit } => {
-                // What is no digit counts as 0; a model that writes this has no character in mind.
+            EscapeState::Hex { digits, unit } => {
+                // Invalid hex digits are treated as 0.
                 let unit = (unit << 4) | c.to_digit(16).unwrap_or(0) as u16;
                 if digits < 3 {
-                    self.escape = Escape::Hex { digits: digits + 1, unit };
+                    self.escape = EscapeState::Hex { digits: digits + 1, unit };
                 } else {
-                    self.unit(unit, out);
+                    self.push_utf16(unit, out);
                 }
             }
         }
         false
     }
 
-    fn unit(&mut self, unit: u16, out: &mut String) {
-        let pair = [self.high.take().unwrap_or(0), unit];
+    fn push_utf16(&mut self, unit: u16, out: &mut String) {
+        let pair = [self.high_surrogate.take().unwrap_or(0), unit];
         if pair[0] != 0
             && let Some(Ok(c)) = char::decode_utf16(pair).next()
         {
@@ -113,47 +111,47 @@ impl JsonString {
         }
         match char::decode_utf16([unit]).next() {
             Some(Ok(c)) => out.push(c),
-            _ if (0xD800..0xDC00).contains(&unit) => self.high = Some(unit),
+            _ if (0xD800..0xDC00).contains(&unit) => self.high_surrogate = Some(unit),
             _ => out.push('\u{FFFD}'),
         }
     }
 
-    fn plain(&mut self, c: char, out: &mut String) {
-        self.lone(out);
+    fn push_literal(&mut self, c: char, out: &mut String) {
+        self.flush_lone_surrogate(out);
         out.push(c);
     }
 
-    fn lone(&mut self, out: &mut String) {
-        if self.high.take().is_some() {
+    fn flush_lone_surrogate(&mut self, out: &mut String) {
+        if self.high_surrogate.take().is_some() {
             out.push('\u{FFFD}');
         }
     }
 }
 
-/// The value of `arguments`: an object as it stands, or the text of a string that holds one.
+/// Parses `arguments`: an object, or a string that contains one.
 #[derive(Debug)]
-enum Arguments {
-    Object(JsonValue),
-    Text(JsonString),
-    /// `null` says that there are none.
-    Word(JsonValue, String),
+enum ArgumentsParser {
+    Object(JsonValueScanner),
+    Text(JsonStringDecoder),
+    /// A bare literal; `null` means no arguments.
+    Literal(JsonValueScanner, String),
 }
 
-impl Arguments {
+impl ArgumentsParser {
     fn begin(c: char, out: &mut String) -> Self {
         if c == '"' {
-            return Self::Text(JsonString::default());
+            return Self::Text(JsonStringDecoder::default());
         }
-        let mut value = JsonValue::default();
+        let mut value = JsonValueScanner::default();
         value.push(c);
         if matches!(c, '{' | '[') {
             out.push(c);
             return Self::Object(value);
         }
-        Self::Word(value, c.to_string())
+        Self::Literal(value, c.to_string())
     }
 
-    fn push(&mut self, c: char, out: &mut String) -> Extent {
+    fn push(&mut self, c: char, out: &mut String) -> ValuePosition {
         match self {
             Self::Object(value) => {
                 out.push(c);
@@ -161,202 +159,198 @@ impl Arguments {
             }
             Self::Text(text) => {
                 if text.push(c, out) {
-                    Extent::Last
+                    ValuePosition::Last
                 } else {
-                    Extent::Inside
+                    ValuePosition::Inside
                 }
             }
-            Self::Word(value, word) => {
-                let extent = value.push(c);
-                if extent != Extent::Behind {
-                    word.push(c);
-                } else if word != "null" {
-                    out.push_str(word);
+            Self::Literal(value, literal) => {
+                let position = value.push(c);
+                if position != ValuePosition::After {
+                    literal.push(c);
+                } else if literal != "null" {
+                    out.push_str(literal);
                 }
-                extent
+                position
             }
         }
     }
 }
 
-/// What [`CallObject::push`] made of a character.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reading {
-    /// The object goes on.
-    More,
-    /// The call is complete.
-    Done,
-    /// This is no call; [`CallObject::into_raw`] has its text.
-    NoCall,
+pub(super) enum ParseStatus {
+    Incomplete,
+    Complete,
+    /// [`JsonCallParser::into_raw`] returns the consumed text.
+    NotACall,
 }
 
-/// One call: an object with a name and arguments, in any order.
+/// Parses one call: an object with a name and arguments in any order.
 #[derive(Debug)]
-pub(super) struct CallObject {
-    place: Place,
+pub(super) struct JsonCallParser {
+    state: ParserState,
     key: String,
     name: String,
-    /// The call has begun in the answer.
-    begun: bool,
+    /// The call's name has been emitted.
+    started: bool,
     /// Arguments that came before the name.
-    early: String,
-    /// All of it until the call has begun.
+    buffered_arguments: String,
+    /// The consumed input, kept until the call has started.
     raw: String,
-    /// Objects around the name, as in `{"function": {"name": …`.
-    around: u32,
-    /// Without a mark before it, only an object that begins with the name of one of these is a call.
-    offered: Option<Arc<[Tool]>>,
+    /// Nesting around the name, as in `{"function": {"name": …`.
+    wrapper_depth: u32,
+    /// For untagged formats: the object is a call only if it starts with one of these names.
+    allowed_tools: Option<Arc<[Tool]>>,
 }
 
 #[derive(Debug)]
-enum Place {
+enum ParserState {
     Key,
-    InKey(JsonString),
+    InKey(JsonStringDecoder),
     Colon,
     Value,
-    Name(JsonString),
-    Arguments(Arguments),
-    Other(JsonValue),
+    Name(JsonStringDecoder),
+    Arguments(ArgumentsParser),
+    SkippedValue(JsonValueScanner),
 }
 
-impl CallObject {
-    /// An object whose `{` has been read. With `offered`, only calls of these tools are calls.
-    pub(super) fn new(offered: Option<Arc<[Tool]>>) -> Self {
+impl JsonCallParser {
+    /// Creates a parser positioned after the opening `{`.
+    pub(super) fn new(allowed_tools: Option<Arc<[Tool]>>) -> Self {
         Self {
-            place: Place::Key,
+            state: ParserState::Key,
             key: String::new(),
             name: String::new(),
-            begun: false,
-            early: String::new(),
+            started: false,
+            buffered_arguments: String::new(),
             raw: "{".to_owned(),
-            around: 0,
-            offered,
+            wrapper_depth: 0,
+            allowed_tools,
         }
     }
 
-    /// True when the answer has the call, at least its name.
-    pub(super) fn begun(&self) -> bool {
-        self.begun
+    pub(super) fn is_started(&self) -> bool {
+        self.started
     }
 
-    /// The text of what was no call.
+    /// Returns the consumed text of an object that is not a call.
     pub(super) fn into_raw(self) -> String {
         self.raw
     }
 
-    pub(super) fn push(&mut self, c: char, out: &mut Sink<'_>) -> Reading {
-        if !self.begun {
+    pub(super) fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
+        if !self.started {
             self.raw.push(c);
         }
-        self.read(c, out)
+        self.advance(c, out)
     }
 
-    fn read(&mut self, c: char, out: &mut Sink<'_>) -> Reading {
-        match &mut self.place {
-            Place::Key => return self.between(c, out),
-            Place::InKey(text) => {
+    fn advance(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
+        match &mut self.state {
+            ParserState::Key => return self.between_members(c, out),
+            ParserState::InKey(text) => {
                 if text.push(c, &mut self.key) {
-                    self.place = Place::Colon;
+                    self.state = ParserState::Colon;
                 }
             }
-            Place::Colon if c == ':' => self.place = Place::Value,
-            Place::Colon | Place::Value if c.is_whitespace() => {}
-            Place::Colon => return self.strange(),
-            Place::Value => return self.value(c, out),
-            Place::Name(text) => {
+            ParserState::Colon if c == ':' => self.state = ParserState::Value,
+            ParserState::Colon | ParserState::Value if c.is_whitespace() => {}
+            ParserState::Colon => return self.on_unexpected_char(),
+            ParserState::Value => return self.begin_value(c, out),
+            ParserState::Name(text) => {
                 if text.push(c, &mut self.name) {
-                    return self.named(out);
+                    return self.on_name_complete(out);
                 }
             }
-            Place::Arguments(arguments) => {
+            ParserState::Arguments(arguments) => {
                 let mut text = String::new();
-                let extent = arguments.push(c, &mut text);
-                if self.begun {
-                    out.arguments(&text)
+                let position = arguments.push(c, &mut text);
+                if self.started {
+                    out.push_arguments(&text)
                 } else {
-                    self.early.push_str(&text)
+                    self.buffered_arguments.push_str(&text)
                 }
-                return self.after(extent, c, out);
+                return self.after_value_char(position, c, out);
             }
-            Place::Other(value) => {
-                let extent = value.push(c);
-                return self.after(extent, c, out);
+            ParserState::SkippedValue(value) => {
+                let position = value.push(c);
+                return self.after_value_char(position, c, out);
             }
         }
-        Reading::More
+        ParseStatus::Incomplete
     }
 
-    fn after(&mut self, extent: Extent, c: char, out: &mut Sink<'_>) -> Reading {
-        if extent != Extent::Inside {
-            self.place = Place::Key;
+    fn after_value_char(&mut self, position: ValuePosition, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
+        if position != ValuePosition::Inside {
+            self.state = ParserState::Key;
         }
-        if extent == Extent::Behind { self.between(c, out) } else { Reading::More }
+        if position == ValuePosition::After { self.between_members(c, out) } else { ParseStatus::Incomplete }
     }
 
-    fn between(&mut self, c: char, out: &mut Sink<'_>) -> Reading {
+    fn between_members(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
         match c {
             '"' => {
                 self.key.clear();
-                self.place = Place::InKey(JsonString::default());
+                self.state = ParserState::InKey(JsonStringDecoder::default());
             }
-            '}' if self.around > 0 => self.around -= 1,
-            '}' if self.begun => {
-                out.end();
-                return Reading::Done;
+            '}' if self.wrapper_depth > 0 => self.wrapper_depth -= 1,
+            '}' if self.started => {
+                out.end_call();
+                return ParseStatus::Complete;
             }
             ',' => {}
             c if c.is_whitespace() => {}
-            _ => return self.strange(),
+            _ => return self.on_unexpected_char(),
         }
-        Reading::More
+        ParseStatus::Incomplete
     }
 
-    /// What does not belong here is passed over in a call that has begun.
-    fn strange(&mut self) -> Reading {
-        self.place = Place::Key;
-        if self.begun { Reading::More } else { Reading::NoCall }
+    /// Unexpected characters are skipped once the call has started.
+    fn on_unexpected_char(&mut self) -> ParseStatus {
+        self.state = ParserState::Key;
+        if self.started { ParseStatus::Incomplete } else { ParseStatus::NotACall }
     }
 
-    fn value(&mut self, c: char, out: &mut Sink<'_>) -> Reading {
-        self.place = match self.key.as_str() {
-            "name" | "function" if c == '"' && !self.begun => Place::Name(JsonString::default()),
-            "function" if c == '{' && !self.begun => {
-                self.around += 1;
-                Place::Key
+    fn begin_value(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
+        self.state = match self.key.as_str() {
+            "name" | "function" if c == '"' && !self.started => ParserState::Name(JsonStringDecoder::default()),
+            "function" if c == '{' && !self.started => {
+                self.wrapper_depth += 1;
+                ParserState::Key
             }
-            "type" => other(c),
-            _ if self.offered.is_some() && !self.begun => return Reading::NoCall,
+            "type" => skip_value(c),
+            _ if self.allowed_tools.is_some() && !self.started => return ParseStatus::NotACall,
             "arguments" | "parameters" => {
                 let mut text = String::new();
-                let arguments = Arguments::begin(c, &mut text);
-                if self.begun {
-                    out.arguments(&text)
+                let arguments = ArgumentsParser::begin(c, &mut text);
+                if self.started {
+                    out.push_arguments(&text)
                 } else {
-                    self.early.push_str(&text)
+                    self.buffered_arguments.push_str(&text)
                 }
-                Place::Arguments(arguments)
+                ParserState::Arguments(arguments)
             }
-            _ => other(c),
+            _ => skip_value(c),
         };
-        Reading::More
+        ParseStatus::Incomplete
     }
 
-    fn named(&mut self, out: &mut Sink<'_>) -> Reading {
-        self.place = Place::Key;
-        let known = |offered: &Arc<[Tool]>| offered.iter().any(|tool| tool.name == self.name);
-        if self.name.is_empty() || !self.offered.as_ref().is_none_or(known) {
-            return Reading::NoCall;
+    fn on_name_complete(&mut self, out: &mut ToolCallSink<'_>) -> ParseStatus {
+        self.state = ParserState::Key;
+        let is_allowed = |allowed_tools: &Arc<[Tool]>| allowed_tools.iter().any(|tool| tool.name == self.name);
+        if self.name.is_empty() || !self.allowed_tools.as_ref().is_none_or(is_allowed) {
+            return ParseStatus::NotACall;
         }
-        self.begun = true;
+        self.started = true;
         self.raw.clear();
-        out.begin(&self.name);
-        out.arguments(&self.early);
-        Reading::More
+        out.begin_call(&self.name);
+        out.push_arguments(&self.buffered_arguments);
+        ParseStatus::Incomplete
     }
 }
 
-fn other(c: char) -> Place {
-    let mut value = JsonValue::default();
+fn skip_value(c: char) -> ParserState {
+    let mut value = JsonValueScanner::default();
     value.push(c);
-    Place::Other(value)
+    ParserState::SkippedValue(value)
 }

@@ -1,61 +1,62 @@
-//! `{"name": "f", "parameters": {…}}`, several parted by `;`, with or without `<|python_tag|>` before them.
+//! Llama 3 tool call parser: `{"name": "f", "parameters": {…}}`, separated by `;`, with an optional
+//! `<|python_tag|>` prefix.
 //!
-//! No mark parts such a call from an answer in JSON, so an object is one only when it begins with the name of a tool that
-//! the client offered.
+//! No tag distinguishes a call from other JSON output, so an object is a call only if it starts
+//! with the name of one of the request's tools.
 
 use std::sync::Arc;
 
-use crate::postprocess::tag_scanner::Marks;
-use super::parser::Parser;
-use super::parser::Sink;
+use crate::postprocess::tag_scanner::TagScanner;
+use super::parser::ToolParser;
+use super::parser::ToolCallSink;
 use super::parser::Tool;
-use super::json::CallObject;
-use super::json::Reading;
+use super::json::JsonCallParser;
+use super::json::ParseStatus;
 
-pub(super) const MARKS: &[&str] = &["<|python_tag|>"];
+pub(super) const TAGS: &[&str] = &["<|python_tag|>"];
 
 #[derive(Debug)]
-pub(super) struct Llama {
-    offered: Arc<[Tool]>,
-    tag: Marks,
-    object: Option<CallObject>,
-    /// Only what parts calls has come since the last one.
-    after: bool,
+pub(super) struct LlamaParser {
+    tools: Arc<[Tool]>,
+    tag: TagScanner,
+    object: Option<JsonCallParser>,
+    /// Only separators have followed the last call.
+    after_call: bool,
 }
 
-impl Llama {
-    pub(super) fn new(offered: Arc<[Tool]>) -> Self {
-        Self { offered, tag: Marks::new(MARKS), object: None, after: false }
+impl LlamaParser {
+    pub(super) fn new(tools: Arc<[Tool]>) -> Self {
+        Self { tools, tag: TagScanner::new(TAGS), object: None, after_call: false }
     }
 }
 
-impl Parser for Llama {
-    fn push(&mut self, c: char, out: &mut Sink<'_>) {
+impl ToolParser for LlamaParser {
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
         if let Some(object) = &mut self.object {
             match object.push(c, out) {
-                Reading::More => {}
-                Reading::Done => (self.object, self.after) = (None, true),
-                Reading::NoCall => out.text(&self.object.take().map(CallObject::into_raw).unwrap_or_default()),
+                ParseStatus::Incomplete => {}
+                ParseStatus::Complete => (self.object, self.after_call) = (None, true),
+                ParseStatus::NotACall => out.push_text(&self.object.take().map(JsonCallParser::into_raw).unwrap_or_default()),
             }
             return;
         }
-        if self.after && (matches!(c, ';' | ',') || c.is_whitespace()) {
+        if self.after_call && (matches!(c, ';' | ',') || c.is_whitespace()) {
             return;
         }
-        self.after = false;
+        self.after_call = false;
         let mut text = String::new();
         self.tag.push(c, &mut text);
         if c == '{' {
             text.pop();
-            self.object = Some(CallObject::new(Some(self.offered.clone())));
+            self.object = Some(JsonCallParser::new(Some(self.tools.clone())));
         }
-        out.text(&text);
+        out.push_text(&text);
     }
 
-    fn finish(&mut self, out: &mut Sink<'_>) {
+    fn finish(&mut self, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
         self.tag.finish(&mut text);
-        text.extend(self.object.take().map(CallObject::into_raw));
-        out.text(&text);
+        text.extend(self.object.take().map(JsonCallParser::into_raw));
+        out.push_text(&text);
     }
 }

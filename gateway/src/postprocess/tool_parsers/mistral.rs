@@ -1,118 +1,121 @@
-//! `[TOOL_CALLS]`, then a JSON list of calls (Mistral 7B v0.3, Nemo) or a name and its arguments, with or without marks
-//! between the two: `[TOOL_CALLS]f[CALL_ID]a1b2c3d4e[ARGS]{…}` (Mistral Small 3, Magistral, Devstral).
+//! Mistral tool call parser.
+//!
+//! `[TOOL_CALLS]` is followed by a JSON list (Mistral 7B v0.3, Nemo), or by a name and arguments
+//! with optional tags: `[TOOL_CALLS]f[CALL_ID]a1b2c3d4e[ARGS]{…}` (Mistral Small 3, Magistral,
+//! Devstral).
 
-use crate::postprocess::tag_scanner::Marks;
-use super::parser::Parser;
-use super::parser::Sink;
-use super::json::CallObject;
-use super::json::Extent;
-use super::json::JsonValue;
-use super::json::Reading;
+use crate::postprocess::tag_scanner::TagScanner;
+use super::parser::ToolParser;
+use super::parser::ToolCallSink;
+use super::json::JsonCallParser;
+use super::json::ValuePosition;
+use super::json::JsonValueScanner;
+use super::json::ParseStatus;
 
 const CALLS: &str = "[TOOL_CALLS]";
 const ID: &str = "[CALL_ID]";
 const ARGS: &str = "[ARGS]";
-pub(super) const MARKS: &[&str] = &[CALLS, ID, ARGS];
+pub(super) const TAGS: &[&str] = &[CALLS, ID, ARGS];
 
 #[derive(Debug)]
-pub(super) struct Mistral {
-    open: Marks,
-    place: Place,
+pub(super) struct MistralParser {
+    open_tag: TagScanner,
+    state: ParserState,
 }
 
 #[derive(Debug)]
-enum Place {
+enum ParserState {
     Text,
-    /// Behind the mark: a list, an object, or a name with all up to its arguments.
-    Head(String),
+    /// Input between `[TOOL_CALLS]` and the start of the JSON.
+    Header(String),
     /// Between the objects of a list.
     List,
-    Object(Box<CallObject>),
-    Arguments(JsonValue),
+    Object(Box<JsonCallParser>),
+    Arguments(JsonValueScanner),
 }
 
-impl Default for Mistral {
+impl Default for MistralParser {
     fn default() -> Self {
-        Self { open: Marks::new(&[CALLS]), place: Place::Text }
+        Self { open_tag: TagScanner::new(&[CALLS]), state: ParserState::Text }
     }
 }
 
-impl Parser for Mistral {
-    fn push(&mut self, c: char, out: &mut Sink<'_>) {
-        match &mut self.place {
-            Place::Text => {
+impl ToolParser for MistralParser {
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
+        match &mut self.state {
+            ParserState::Text => {
                 let mut text = String::new();
-                if self.open.push(c, &mut text).is_some() {
-                    self.place = Place::Head(String::new());
+                if self.open_tag.push(c, &mut text).is_some() {
+                    self.state = ParserState::Header(String::new());
                 }
-                out.text(&text);
+                out.push_text(&text);
             }
-            Place::Head(head) => {
-                let head = std::mem::take(head);
-                self.place = behind_mark(head, c, out);
+            ParserState::Header(header) => {
+                let header = std::mem::take(header);
+                self.state = parse_header(header, c, out);
             }
-            Place::List => match c {
-                '{' => self.place = object(),
+            ParserState::List => match c {
+                '{' => self.state = begin_object(),
                 ',' => {}
                 c if c.is_whitespace() => {}
-                ']' => self.place = Place::Text,
+                ']' => self.state = ParserState::Text,
                 c => {
-                    self.place = Place::Text;
+                    self.state = ParserState::Text;
                     self.push(c, out);
                 }
             },
-            Place::Object(object) => match object.push(c, out) {
-                Reading::More => {}
-                Reading::Done => self.place = Place::List,
-                Reading::NoCall => self.give_back(out),
+            ParserState::Object(object) => match object.push(c, out) {
+                ParseStatus::Incomplete => {}
+                ParseStatus::Complete => self.state = ParserState::List,
+                ParseStatus::NotACall => self.flush_as_text(out),
             },
-            Place::Arguments(value) => {
-                out.arguments(c.encode_utf8(&mut [0; 4]));
-                if value.push(c) == Extent::Last {
-                    out.end();
-                    self.place = Place::Text;
+            ParserState::Arguments(value) => {
+                out.push_arguments(c.encode_utf8(&mut [0; 4]));
+                if value.push(c) == ValuePosition::Last {
+                    out.end_call();
+                    self.state = ParserState::Text;
                 }
             }
         }
     }
 
-    fn finish(&mut self, out: &mut Sink<'_>) {
+    fn finish(&mut self, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        self.open.finish(&mut text);
-        out.text(&text);
-        self.give_back(out);
+        self.open_tag.finish(&mut text);
+        out.push_text(&text);
+        self.flush_as_text(out);
     }
 }
 
-impl Mistral {
-    /// What was held since the mark and is no call is text.
-    fn give_back(&mut self, out: &mut Sink<'_>) {
-        match std::mem::replace(&mut self.place, Place::Text) {
-            Place::Head(head) => out.text(&(CALLS.to_owned() + &head)),
-            Place::Object(object) => out.text(&object.into_raw()),
-            Place::Text | Place::List | Place::Arguments(_) => {}
+impl MistralParser {
+    /// Emits buffered input that is not a call as content.
+    fn flush_as_text(&mut self, out: &mut ToolCallSink<'_>) {
+        match std::mem::replace(&mut self.state, ParserState::Text) {
+            ParserState::Header(header) => out.push_text(&(CALLS.to_owned() + &header)),
+            ParserState::Object(object) => out.push_text(&object.into_raw()),
+            ParserState::Text | ParserState::List | ParserState::Arguments(_) => {}
         }
     }
 }
 
-fn object() -> Place {
-    Place::Object(Box::new(CallObject::new(None)))
+fn begin_object() -> ParserState {
+    ParserState::Object(Box::new(JsonCallParser::new(None)))
 }
 
-fn behind_mark(mut head: String, c: char, out: &mut Sink<'_>) -> Place {
-    let first = head.trim_start().is_empty();
+fn parse_header(mut header: String, c: char, out: &mut ToolCallSink<'_>) -> ParserState {
+    let at_start = header.trim_start().is_empty();
     match c {
-        '[' if first => return Place::List,
-        '{' if first => return object(),
+        '[' if at_start => return ParserState::List,
+        '{' if at_start => return begin_object(),
         '{' => {
-            let name = head.split('[').next().unwrap_or_default().trim();
-            out.begin(name);
-            out.arguments("{");
-            let mut value = JsonValue::default();
+            let name = header.split('[').next().unwrap_or_default().trim();
+            out.begin_call(name);
+            out.push_arguments("{");
+            let mut value = JsonValueScanner::default();
             value.push(c);
-            return Place::Arguments(value);
+            return ParserState::Arguments(value);
         }
-        _ => head.push(c),
+        _ => header.push(c),
     }
-    Place::Head(head)
+    ParserState::Header(header)
 }

@@ -1,8 +1,7 @@
-//! Tool calls in the text of an answer: a file for each way in which models write them.
+//! Streaming tool call parsers, one per [`ToolFormat`].
 //!
-//! [`ToolFormat`] says which ways there are. A parser takes an answer character by character, so that it cannot matter how
-//! the text was cut; `Sink` has the rules that hold for all of them.
-//! Never: a parser repairs or drops what a model wrote. What turns out to be no call is text.
+//! Parsers consume one character at a time, so chunk boundaries cannot affect the result. Output is
+//! never repaired, and text that is not a call is emitted as content.
 
 mod parser;
 mod deepseek;
@@ -17,9 +16,9 @@ mod tests;
 mod xml_arguments;
 
 pub use parser::Tool;
-use parser::Parser;
-use parser::Calls;
-use parser::Sink;
+use parser::ToolParser;
+use parser::ToolCallState;
+use parser::ToolCallSink;
 use std::fmt::Debug;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -27,17 +26,17 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::Piece;
+use super::ChoiceDelta;
 use super::UnknownParser;
 
 
-/// A way to write tool calls.
+/// A model's tool call syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ToolFormat {
     /// `<tool_call>{"name": …, "arguments": …}</tool_call>`: Hermes, Qwen 2.5 and 3, SmolLM.
     Hermes,
-    /// `{"name": …, "parameters": …}` without a mark: Llama 3.
+    /// `{"name": …, "parameters": …}` without tags: Llama 3.
     Llama3Json,
     /// `[TOOL_CALLS]`, then a JSON list, or a name and its arguments.
     Mistral,
@@ -45,12 +44,13 @@ pub enum ToolFormat {
     Qwen3Coder,
     /// `<｜tool▁calls▁begin｜>`: DeepSeek V3, V3.1 and R1.
     DeepseekV3,
-    /// `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`: GLM 4.5 and later.
+    /// `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`: GLM 4.5 and
+    /// later.
     Glm45,
 }
 
 impl ToolFormat {
-    /// All, by the names that vLLM gives them.
+    /// All formats, with their vLLM names.
     pub const NAMES: [(&str, Self); 6] = [
         ("hermes", Self::Hermes),
         ("llama3_json", Self::Llama3Json),
@@ -60,27 +60,28 @@ impl ToolFormat {
         ("glm45", Self::Glm45),
     ];
 
-    /// What begins or parts calls. Where these are control tokens, a parser needs them in the text.
+    /// Returns the format's delimiters, which detokenization must keep even if they are special
+    /// tokens.
     #[must_use]
-    pub const fn marks(self) -> &'static [&'static str] {
+    pub const fn tags(self) -> &'static [&'static str] {
         match self {
-            Self::Hermes => hermes::MARKS,
-            Self::Llama3Json => llama::MARKS,
-            Self::Mistral => mistral::MARKS,
-            Self::Qwen3Coder => qwen_coder::MARKS,
-            Self::DeepseekV3 => deepseek::MARKS,
-            Self::Glm45 => glm::MARKS,
+            Self::Hermes => hermes::TAGS,
+            Self::Llama3Json => llama::TAGS,
+            Self::Mistral => mistral::TAGS,
+            Self::Qwen3Coder => qwen_coder::TAGS,
+            Self::DeepseekV3 => deepseek::TAGS,
+            Self::Glm45 => glm::TAGS,
         }
     }
 
-    fn parser(self, offered: &Arc<[Tool]>) -> Box<dyn Parser> {
+    fn new_parser(self, tools: &Arc<[Tool]>) -> Box<dyn ToolParser> {
         match self {
-            Self::Hermes => Box::new(hermes::Hermes::default()),
-            Self::Llama3Json => Box::new(llama::Llama::new(offered.clone())),
-            Self::Mistral => Box::new(mistral::Mistral::default()),
-            Self::Qwen3Coder => Box::new(qwen_coder::QwenCoder::new(offered.clone())),
-            Self::DeepseekV3 => Box::new(deepseek::DeepSeek::default()),
-            Self::Glm45 => Box::new(glm::Glm::new(offered.clone())),
+            Self::Hermes => Box::new(hermes::HermesParser::default()),
+            Self::Llama3Json => Box::new(llama::LlamaParser::new(tools.clone())),
+            Self::Mistral => Box::new(mistral::MistralParser::default()),
+            Self::Qwen3Coder => Box::new(qwen_coder::QwenCoderParser::new(tools.clone())),
+            Self::DeepseekV3 => Box::new(deepseek::DeepSeekParser::default()),
+            Self::Glm45 => Box::new(glm::GlmParser::new(tools.clone())),
         }
     }
 }
@@ -93,56 +94,56 @@ impl FromStr for ToolFormat {
     }
 }
 
-/// How the calls of a request's answers are read.
+/// Tool call parser settings of a request.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ToolRules {
-    /// How the model writes them.
+pub struct ToolParserConfig {
+    /// The syntax to parse.
     pub format: ToolFormat,
     /// The tools of the request.
-    pub offered: Arc<[Tool]>,
-    /// An answer ends with its first call.
-    pub one: bool,
+    pub tools: Arc<[Tool]>,
+    /// End the choice after its first call.
+    pub single_call: bool,
 }
 
 
-/// The calls of one answer while it grows.
+/// Extracts tool calls from the output of one choice.
 #[derive(Debug)]
-pub(crate) struct ToolText {
-    parser: Box<dyn Parser>,
-    one: bool,
-    calls: Calls,
+pub(crate) struct ToolCallExtractor {
+    parser: Box<dyn ToolParser>,
+    single_call: bool,
+    calls: ToolCallState,
 }
 
 
 
-impl ToolText {
-    /// An answer without text.
-    pub(crate) fn new(rules: &ToolRules) -> Self {
-        Self { parser: rules.format.parser(&rules.offered), one: rules.one, calls: Calls::default() }
+impl ToolCallExtractor {
+    pub(crate) fn new(config: &ToolParserConfig) -> Self {
+        Self { parser: config.format.new_parser(&config.tools), single_call: config.single_call, calls: ToolCallState::default() }
     }
 
-    /// Reads on. True when the answer has the one call that it may have.
-    pub(crate) fn push(&mut self, text: &str, piece: &mut Piece) -> bool {
+    /// Returns true if `single_call` is set and that call is complete.
+    pub(crate) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         for c in text.chars() {
-            self.parser.push(c, &mut Sink { calls: &mut self.calls, piece });
-            if self.one && self.calls.begun > 0 && !self.calls.open {
+            self.parser.push(c, &mut ToolCallSink { calls: &mut self.calls, delta });
+            if self.single_call && self.calls.count > 0 && !self.calls.in_call {
                 return true;
             }
         }
         false
     }
 
-    /// The text is over; `cut` when it was not the model that ended it. True when there are calls.
-    pub(crate) fn finish(&mut self, cut: bool, piece: &mut Piece) -> bool {
-        let mut sink = Sink { calls: &mut self.calls, piece };
+    /// Flushes the parser and returns whether there were any calls. A truncated call is left
+    /// incomplete.
+    pub(crate) fn finish(&mut self, truncated: bool, delta: &mut ChoiceDelta) -> bool {
+        let mut sink = ToolCallSink { calls: &mut self.calls, delta };
         self.parser.finish(&mut sink);
-        if !cut {
-            sink.end();
+        if !truncated {
+            sink.end_call();
         }
-        if self.calls.begun == 0 {
-            piece.text.push_str(&std::mem::take(&mut self.calls.space));
+        if self.calls.count == 0 {
+            delta.text.push_str(&std::mem::take(&mut self.calls.pending_whitespace));
         }
-        self.calls.begun > 0
+        self.calls.count > 0
     }
 }
 

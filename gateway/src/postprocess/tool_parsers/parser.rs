@@ -2,89 +2,86 @@
 
 use std::fmt::Debug;
 use serde_json::Value as Json;
-use crate::postprocess::delta::CallPiece;
-use crate::postprocess::delta::Piece;
+use crate::postprocess::delta::ToolCallDelta;
+use crate::postprocess::delta::ChoiceDelta;
 
 /// A tool that a model may call.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tool {
-    /// Its name.
+    /// The function name.
     pub name: String,
     /// JSON schema of its arguments.
     pub parameters: Json,
 }
 
-/// Reads one answer.
-pub(super) trait Parser: Debug + Send {
-    /// Takes the next character.
-    fn push(&mut self, c: char, out: &mut Sink<'_>);
+/// Streaming parser for one tool call format.
+pub(super) trait ToolParser: Debug + Send {
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>);
 
-    /// The text is over: gives back as text what was held and is no call.
-    fn finish(&mut self, out: &mut Sink<'_>);
+    /// Flushes buffered input that is not a call as content.
+    fn finish(&mut self, out: &mut ToolCallSink<'_>);
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Calls {
-    pub(super) begun: u32,
-    /// The last one has not ended.
-    pub(super) open: bool,
-    /// It has no arguments yet.
-    bare: bool,
-    /// White space that is shown when text follows: that around calls belongs to their marks.
-    pub(super) space: String,
+pub(super) struct ToolCallState {
+    pub(super) count: u32,
+    pub(super) in_call: bool,
+    /// The current call has no arguments yet.
+    needs_arguments: bool,
+    /// Emitted only if text follows; whitespace next to a call is dropped.
+    pub(super) pending_whitespace: String,
 }
 
-/// Where a parser puts what it reads: text, and calls one after the other.
-pub(super) struct Sink<'a> {
-    pub(super) calls: &'a mut Calls,
-    pub(super) piece: &'a mut Piece,
+/// Collects a parser's content and calls into a delta.
+pub(super) struct ToolCallSink<'a> {
+    pub(super) calls: &'a mut ToolCallState,
+    pub(super) delta: &'a mut ChoiceDelta,
 }
 
-impl Sink<'_> {
-    pub(super) fn text(&mut self, text: &str) {
-        let end = text.trim_end().len();
+impl ToolCallSink<'_> {
+    pub(super) fn push_text(&mut self, content: &str) {
+        let end = content.trim_end().len();
         if end > 0 {
-            self.piece.text.push_str(&self.calls.space);
-            self.piece.text.push_str(&text[..end]);
-            self.calls.space.clear();
+            self.delta.text.push_str(&self.calls.pending_whitespace);
+            self.delta.text.push_str(&content[..end]);
+            self.calls.pending_whitespace.clear();
         }
-        self.calls.space.push_str(&text[end..]);
+        self.calls.pending_whitespace.push_str(&content[end..]);
     }
 
-    pub(super) fn begin(&mut self, name: &str) {
-        self.end();
-        self.calls.space.clear();
-        self.piece.calls.push(CallPiece {
-            index: self.calls.begun,
+    pub(super) fn begin_call(&mut self, name: &str) {
+        self.end_call();
+        self.calls.pending_whitespace.clear();
+        self.delta.tool_calls.push(ToolCallDelta {
+            index: self.calls.count,
             name: Some(name.to_owned()),
             arguments: String::new(),
         });
-        self.calls.begun += 1;
-        (self.calls.open, self.calls.bare) = (true, true);
+        self.calls.count += 1;
+        (self.calls.in_call, self.calls.needs_arguments) = (true, true);
     }
 
-    pub(super) fn arguments(&mut self, text: &str) {
+    pub(super) fn push_arguments(&mut self, text: &str) {
         if text.is_empty() {
             return;
         }
-        self.calls.bare = false;
-        let index = self.calls.begun.saturating_sub(1);
-        match self.piece.calls.last_mut() {
+        self.calls.needs_arguments = false;
+        let index = self.calls.count.saturating_sub(1);
+        match self.delta.tool_calls.last_mut() {
             Some(last) if last.index == index => last.arguments.push_str(text),
-            _ => self.piece.calls.push(CallPiece { index, name: None, arguments: text.to_owned() }),
+            _ => self.delta.tool_calls.push(ToolCallDelta { index, name: None, arguments: text.to_owned() }),
         }
     }
 
-    /// True while a call has begun and not ended.
-    pub(super) fn open(&self) -> bool {
-        self.calls.open
+    pub(super) fn in_call(&self) -> bool {
+        self.calls.in_call
     }
 
-    /// Ends the open call, if there is one. Clients run no call without arguments, so it gets an empty object.
-    pub(super) fn end(&mut self) {
-        if self.calls.open && self.calls.bare {
-            self.arguments("{}");
+    /// Ends the current call, if any. Missing arguments become `{}`, which clients require.
+    pub(super) fn end_call(&mut self) {
+        if self.calls.in_call && self.calls.needs_arguments {
+            self.push_arguments("{}");
         }
-        self.calls.open = false;
+        self.calls.in_call = false;
     }
 }

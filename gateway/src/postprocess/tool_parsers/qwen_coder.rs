@@ -1,12 +1,14 @@
-//! `<tool_call><function=NAME><parameter=KEY>VALUE</parameter></function></tool_call>`, each mark on its own line.
+//! Qwen3 Coder tool call parser:
+//! `<tool_call><function=NAME><parameter=KEY>VALUE</parameter></function></tool_call>`, one tag per
+//! line.
 
 use std::sync::Arc;
 
-use crate::postprocess::tag_scanner::Marks;
-use super::parser::Parser;
-use super::parser::Sink;
+use crate::postprocess::tag_scanner::TagScanner;
+use super::parser::ToolParser;
+use super::parser::ToolCallSink;
 use super::parser::Tool;
-use super::xml_arguments::Values;
+use super::xml_arguments::XmlArgumentWriter;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";
@@ -14,125 +16,122 @@ const FUNCTION: &str = "<function=";
 const FUNCTION_END: &str = "</function>";
 const PARAMETER: &str = "<parameter=";
 const PARAMETER_END: &str = "</parameter>";
-pub(super) const MARKS: &[&str] = &[OPEN, CLOSE, FUNCTION, FUNCTION_END, PARAMETER, PARAMETER_END];
+pub(super) const TAGS: &[&str] = &[OPEN, CLOSE, FUNCTION, FUNCTION_END, PARAMETER, PARAMETER_END];
 
 #[derive(Debug)]
-pub(super) struct QwenCoder {
-    place: Place,
-    marks: Marks,
-    /// A name that is being read, or what may be white space between marks.
-    held: String,
-    values: Values,
+pub(super) struct QwenCoderParser {
+    state: ParserState,
+    scanner: TagScanner,
+    /// A partial name, or whitespace between tags.
+    pending: String,
+    arguments: XmlArgumentWriter,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ParserState {
     Text,
-    /// Behind `<tool_call>`.
-    Opened,
+    AfterOpenTag,
     Name,
-    /// Between parameters.
-    Inside,
+    BetweenParameters,
     Key,
     Value,
-    /// Behind `</function>`.
-    Closed,
+    AfterFunction,
 }
 
-impl Place {
-    const fn marks(self) -> Marks {
-        Marks::new(match self {
+impl ParserState {
+    const fn scanner(self) -> TagScanner {
+        TagScanner::new(match self {
             Self::Text => &[OPEN, FUNCTION],
-            Self::Opened => &[FUNCTION],
+            Self::AfterOpenTag => &[FUNCTION],
             Self::Name | Self::Key => &[">"],
-            Self::Inside => &[PARAMETER, FUNCTION_END],
+            Self::BetweenParameters => &[PARAMETER, FUNCTION_END],
             Self::Value => &[PARAMETER_END],
-            Self::Closed => &[CLOSE],
+            Self::AfterFunction => &[CLOSE],
         })
     }
 }
 
-impl Parser for QwenCoder {
-    fn push(&mut self, c: char, out: &mut Sink<'_>) {
+impl ToolParser for QwenCoderParser {
+    fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        let found = self.marks.push(c, &mut text);
-        self.text(&text, out);
-        if let Some(mark) = found {
-            self.mark(mark, out);
+        let found = self.scanner.push(c, &mut text);
+        self.on_text(&text, out);
+        if let Some(tag) = found {
+            self.on_tag(tag, out);
         }
     }
 
-    fn finish(&mut self, out: &mut Sink<'_>) {
+    fn finish(&mut self, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        // In a call the beginning of a mark is that of its end.
-        if self.place == Place::Text {
-            self.marks.finish(&mut text);
+        // Inside a call, a partial tag is treated as a truncated closing tag and dropped.
+        if self.state == ParserState::Text {
+            self.scanner.finish(&mut text);
         }
-        match self.place {
-            Place::Text => out.text(&text),
-            Place::Opened => out.text(&format!("{OPEN}{}", self.held)),
-            Place::Name => out.text(&format!("{FUNCTION}{}", self.held)),
-            Place::Value => self.values.cut(out),
-            Place::Inside | Place::Key | Place::Closed => {}
+        match self.state {
+            ParserState::Text => out.push_text(&text),
+            ParserState::AfterOpenTag => out.push_text(&format!("{OPEN}{}", self.pending)),
+            ParserState::Name => out.push_text(&format!("{FUNCTION}{}", self.pending)),
+            ParserState::Value => self.arguments.flush_truncated(out),
+            ParserState::BetweenParameters | ParserState::Key | ParserState::AfterFunction => {}
         }
     }
 }
 
-impl QwenCoder {
-    pub(super) fn new(offered: Arc<[Tool]>) -> Self {
-        let place = Place::Text;
-        Self { place, marks: place.marks(), held: String::new(), values: Values::new(offered) }
+impl QwenCoderParser {
+    pub(super) fn new(tools: Arc<[Tool]>) -> Self {
+        let state = ParserState::Text;
+        Self { state, scanner: state.scanner(), pending: String::new(), arguments: XmlArgumentWriter::new(tools) }
     }
 
-    fn go(&mut self, place: Place) {
-        self.place = place;
-        self.marks = place.marks();
-        self.held.clear();
+    fn transition(&mut self, state: ParserState) {
+        self.state = state;
+        self.scanner = state.scanner();
+        self.pending.clear();
     }
 
-    fn text(&mut self, text: &str, out: &mut Sink<'_>) {
-        match self.place {
-            Place::Text => out.text(text),
-            Place::Inside => {}
-            Place::Name | Place::Key => self.held.push_str(text),
-            Place::Value => self.values.text(text, out),
-            Place::Opened | Place::Closed => {
-                self.held.push_str(text);
-                if !self.held.trim().is_empty() {
-                    // Not what was expected: it is text, and so is the mark that opened nothing.
-                    self.marks.finish(&mut self.held);
-                    let mark = if self.place == Place::Opened { OPEN } else { "" };
-                    out.text(&format!("{mark}{}", self.held));
-                    self.go(Place::Text);
+    fn on_text(&mut self, text: &str, out: &mut ToolCallSink<'_>) {
+        match self.state {
+            ParserState::Text => out.push_text(text),
+            ParserState::BetweenParameters => {}
+            ParserState::Name | ParserState::Key => self.pending.push_str(text),
+            ParserState::Value => self.arguments.push_value(text, out),
+            ParserState::AfterOpenTag | ParserState::AfterFunction => {
+                self.pending.push_str(text);
+                if !self.pending.trim().is_empty() {
+                    // Not a call: emit the input, including an unmatched opening tag, as content.
+                    self.scanner.finish(&mut self.pending);
+                    let tag = if self.state == ParserState::AfterOpenTag { OPEN } else { "" };
+                    out.push_text(&format!("{tag}{}", self.pending));
+                    self.transition(ParserState::Text);
                 }
             }
         }
     }
 
-    /// The mark with this number among those of the place.
-    fn mark(&mut self, mark: usize, out: &mut Sink<'_>) {
-        let next = match (self.place, mark) {
-            (Place::Text, 0) => Place::Opened,
-            (Place::Text | Place::Opened, _) => Place::Name,
-            (Place::Name, _) => {
-                self.values.begin(self.held.trim(), out);
-                Place::Inside
+    /// `tag` is an index into the current state's tags.
+    fn on_tag(&mut self, tag: usize, out: &mut ToolCallSink<'_>) {
+        let next = match (self.state, tag) {
+            (ParserState::Text, 0) => ParserState::AfterOpenTag,
+            (ParserState::Text | ParserState::AfterOpenTag, _) => ParserState::Name,
+            (ParserState::Name, _) => {
+                self.arguments.begin_call(self.pending.trim(), out);
+                ParserState::BetweenParameters
             }
-            (Place::Inside, 0) => Place::Key,
-            (Place::Inside, _) => {
-                self.values.close(out);
-                Place::Closed
+            (ParserState::BetweenParameters, 0) => ParserState::Key,
+            (ParserState::BetweenParameters, _) => {
+                self.arguments.end_call(out);
+                ParserState::AfterFunction
             }
-            (Place::Key, _) => {
-                self.values.key(self.held.trim(), out);
-                Place::Value
+            (ParserState::Key, _) => {
+                self.arguments.begin_value(self.pending.trim(), out);
+                ParserState::Value
             }
-            (Place::Value, _) => {
-                self.values.end(out);
-                Place::Inside
+            (ParserState::Value, _) => {
+                self.arguments.end_value(out);
+                ParserState::BetweenParameters
             }
-            (Place::Closed, _) => Place::Text,
+            (ParserState::AfterFunction, _) => ParserState::Text,
         };
-        self.go(next);
+        self.transition(next);
     }
 }

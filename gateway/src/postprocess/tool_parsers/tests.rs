@@ -1,45 +1,45 @@
-//! Answers as models write them, and what becomes of them.
+//! Tests for the tool call parsers.
 
 use serde_json::Value as Json;
 use serde_json::json;
 
 use super::*;
-use crate::preprocess::render_tool_calls::spell;
-use crate::preprocess::render_tool_calls::spelt_in;
-use crate::postprocess::Answer;
+use crate::preprocess::render_tool_calls::render_tool_call;
+use crate::preprocess::render_tool_calls::detect_tool_format;
+use crate::postprocess::ChoiceOutput;
 use crate::postprocess::ToolCall;
-use crate::postprocess::Transcript;
+use crate::postprocess::AggregatedOutput;
 
-fn all() -> impl Iterator<Item = ToolFormat> {
+fn all_formats() -> impl Iterator<Item = ToolFormat> {
     ToolFormat::NAMES.into_iter().map(|(_, format)| format)
 }
 
-fn offered() -> Arc<[Tool]> {
+fn sample_tools() -> Arc<[Tool]> {
     let properties = json!({"city": {"type": "string"}, "days": {"type": "integer"}, "list": {"type": "array"},
         "unit": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
     ["weather", "f"].map(|name| Tool { name: name.into(), parameters: json!({"properties": properties}) }).into()
 }
 
-fn read_with(format: ToolFormat, text: &str, cut: bool, one: bool) -> Answer {
-    let mut parser = ToolText::new(&ToolRules { format, offered: offered(), one });
-    let mut transcript = Transcript::new(1);
+fn parse_with(format: ToolFormat, text: &str, truncated: bool, single_call: bool) -> ChoiceOutput {
+    let mut parser = ToolCallExtractor::new(&ToolParserConfig { format, tools: sample_tools(), single_call });
+    let mut aggregated = AggregatedOutput::new(1);
     for c in text.chars() {
-        let mut piece = Piece::default();
-        let over = parser.push(c.encode_utf8(&mut [0; 4]), &mut piece);
-        transcript.absorb(0, &mut piece);
-        if over {
+        let mut delta = ChoiceDelta::default();
+        let done = parser.push(c.encode_utf8(&mut [0; 4]), &mut delta);
+        aggregated.append(0, &mut delta);
+        if done {
             break;
         }
     }
-    let mut piece = Piece::default();
-    parser.finish(cut, &mut piece);
-    transcript.absorb(0, &mut piece);
-    transcript.answers.remove(0)
+    let mut delta = ChoiceDelta::default();
+    parser.finish(truncated, &mut delta);
+    aggregated.append(0, &mut delta);
+    aggregated.outputs.remove(0)
 }
 
-fn read(format: ToolFormat, text: &str) -> (String, Vec<(String, String)>) {
-    let answer = read_with(format, text, false, false);
-    (answer.text, pairs(answer.calls))
+fn parse(format: ToolFormat, text: &str) -> (String, Vec<(String, String)>) {
+    let output = parse_with(format, text, false, false);
+    (output.text, pairs(output.tool_calls))
 }
 
 fn pairs(calls: Vec<ToolCall>) -> Vec<(String, String)> {
@@ -61,12 +61,12 @@ fn hermes_calls() {
             "<tool_call>{\"arguments\": {\"a\": [1, {}]}, \"name\": \"f\"}</tool_call>\n<tool_call>{\"name\": \"g\"}</tool_call>\n",
             ("", calls(&[("f", "{\"a\": [1, {}]}"), ("g", "{}")])),
         ),
-        // SmolLM writes a list; others write the arguments as a text.
+        // SmolLM emits a list; other models encode the arguments as a string.
         (
             "<tool_call>[{\"name\": \"f\", \"arguments\": \"{\\\"a\\\": \\\"\\u00fc\\ud83d\\ude42\\\"}\"}, {\"name\": \"f\", \"arguments\": null}]</tool_call>",
             ("", calls(&[("f", "{\"a\": \"ü🙂\"}"), ("f", "{}")])),
         ),
-        // Without its closing mark, and with text behind it.
+        // A missing closing tag, and trailing text.
         ("<tool_call>{\"name\": \"f\", \"arguments\": {}}", ("", calls(&[("f", "{}")]))),
         ("<tool_call>{\"name\": \"f\"}</tool_call> Done", (" Done", calls(&[("f", "{}")]))),
         // No calls.
@@ -74,13 +74,13 @@ fn hermes_calls() {
         ("<tool_call>{\"a\": 1}</tool_call>", ("<tool_call>{\"a\": 1}</tool_call>", vec![])),
         ("a < b <tool", ("a < b <tool", vec![])),
     ];
-    for (text, (said, called)) in cases {
-        assert_eq!(read(ToolFormat::Hermes, text), (said.to_owned(), called), "{text}");
+    for (text, (expected_text, expected_calls)) in cases {
+        assert_eq!(parse(ToolFormat::Hermes, text), (expected_text.to_owned(), expected_calls), "{text}");
     }
 }
 
 #[test]
-fn llama_calls_have_no_marks_and_need_the_name_of_a_tool() {
+fn untagged_llama_calls_require_a_known_tool_name() {
     let cases = [
         (
             "{\"name\": \"weather\", \"parameters\": {\"city\": \"Rome\"}}",
@@ -94,8 +94,8 @@ fn llama_calls_have_no_marks_and_need_the_name_of_a_tool() {
         ("{\"name\": \"Ada\", \"age\": 36}", ("{\"name\": \"Ada\", \"age\": 36}", vec![])),
         ("Here: {\"city\": \"Rome\"} and {", ("Here: {\"city\": \"Rome\"} and {", vec![])),
     ];
-    for (text, (said, called)) in cases {
-        assert_eq!(read(ToolFormat::Llama3Json, text), (said.to_owned(), called), "{text}");
+    for (text, (expected_text, expected_calls)) in cases {
+        assert_eq!(parse(ToolFormat::Llama3Json, text), (expected_text.to_owned(), expected_calls), "{text}");
     }
 }
 
@@ -113,8 +113,8 @@ fn mistral_calls_old_and_new() {
         ("[TOOL_CALLS]f{\"a\": 1}", ("", calls(&[("f", "{\"a\": 1}")]))),
         ("[TOOL_CALLS]nothing", ("[TOOL_CALLS]nothing", vec![])),
     ];
-    for (text, (said, called)) in cases {
-        assert_eq!(read(ToolFormat::Mistral, text), (said.to_owned(), called), "{text}");
+    for (text, (expected_text, expected_calls)) in cases {
+        assert_eq!(parse(ToolFormat::Mistral, text), (expected_text.to_owned(), expected_calls), "{text}");
     }
 }
 
@@ -134,19 +134,19 @@ fn qwen_coder_values_get_the_types_of_the_schema() {
         ("<tool_call> none", ("<tool_call> none", vec![])),
         ("a <function", ("a <function", vec![])),
     ];
-    for (text, (said, called)) in cases {
-        assert_eq!(read(ToolFormat::Qwen3Coder, text), (said.to_owned(), called), "{text}");
+    for (text, (expected_text, expected_calls)) in cases {
+        assert_eq!(parse(ToolFormat::Qwen3Coder, text), (expected_text.to_owned(), expected_calls), "{text}");
     }
 }
 
 #[test]
-fn glm_calls_with_and_without_line_ends() {
+fn glm_calls_with_and_without_newlines() {
     let lines = "I look.\n<tool_call>weather\n<arg_key>city</arg_key>\n<arg_value>Rome</arg_value>\n<arg_key>days</arg_key>\n\
         <arg_value>3</arg_value>\n</tool_call>";
-    let called = calls(&[("weather", "{\"city\": \"Rome\", \"days\": 3}")]);
-    assert_eq!(read(ToolFormat::Glm45, lines), ("I look.".into(), called));
-    assert_eq!(read(ToolFormat::Glm45, "<tool_call>f</tool_call>\n"), (String::new(), calls(&[("f", "{}")])));
-    assert_eq!(read(ToolFormat::Glm45, "<tool_call>f"), ("<tool_call>f".into(), vec![]));
+    let expected_calls = calls(&[("weather", "{\"city\": \"Rome\", \"days\": 3}")]);
+    assert_eq!(parse(ToolFormat::Glm45, lines), ("I look.".into(), expected_calls));
+    assert_eq!(parse(ToolFormat::Glm45, "<tool_call>f</tool_call>\n"), (String::new(), calls(&[("f", "{}")])));
+    assert_eq!(parse(ToolFormat::Glm45, "<tool_call>f"), ("<tool_call>f".into(), vec![]));
 }
 
 #[test]
@@ -154,46 +154,46 @@ fn deepseek_calls_old_and_new() {
     let old = "<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{\"a\": 1}\n```<｜tool▁call▁end｜>\n\
         <｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{}\n```<｜tool▁call▁end｜><｜tool▁calls▁end｜>";
     let new = "So.<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>f<｜tool▁sep｜>{\"a\": \"}\"}<｜tool▁call▁end｜><｜tool▁calls▁end｜>";
-    assert_eq!(read(ToolFormat::DeepseekV3, old), (String::new(), calls(&[("f", "{\"a\": 1}"), ("f", "{}")])));
-    assert_eq!(read(ToolFormat::DeepseekV3, new), ("So.".into(), calls(&[("f", "{\"a\": \"}\"}")])));
+    assert_eq!(parse(ToolFormat::DeepseekV3, old), (String::new(), calls(&[("f", "{\"a\": 1}"), ("f", "{}")])));
+    assert_eq!(parse(ToolFormat::DeepseekV3, new), ("So.".into(), calls(&[("f", "{\"a\": \"}\"}")])));
 }
 
 #[test]
-fn every_format_reads_what_it_spells() {
+fn every_format_round_trips() {
     let arguments = json!({"city": "Rome \"}]", "days": 3});
-    for format in all() {
-        let text = spell(format, "f", &arguments);
-        let answer = read_with(format, &text, false, false);
-        assert_eq!((answer.text.as_str(), answer.calls[0].name.as_str()), ("", "f"), "{text}");
-        assert_eq!(serde_json::from_str::<Json>(&answer.calls[0].arguments).expect("JSON"), arguments, "{text}");
+    for format in all_formats() {
+        let text = render_tool_call(format, "f", &arguments);
+        let output = parse_with(format, &text, false, false);
+        assert_eq!((output.text.as_str(), output.tool_calls[0].name.as_str()), ("", "f"), "{text}");
+        assert_eq!(serde_json::from_str::<Json>(&output.tool_calls[0].arguments).expect("JSON"), arguments, "{text}");
         let probe = json!({"key": "value"});
-        assert_eq!(spelt_in(&spell(format, "f", &probe), "f", &probe, true), Some(format));
+        assert_eq!(detect_tool_format(&render_tool_call(format, "f", &probe), "f", &probe, true), Some(format));
     }
 }
 
 #[test]
-fn req_08_a_call_without_arguments_has_an_empty_object() {
-    for format in all() {
-        let text = spell(format, "f", &json!({}));
-        assert_eq!(read(format, &text), (String::new(), calls(&[("f", "{}")])), "{text}");
+fn missing_arguments_become_an_empty_object() {
+    for format in all_formats() {
+        let text = render_tool_call(format, "f", &json!({}));
+        assert_eq!(parse(format, &text), (String::new(), calls(&[("f", "{}")])), "{text}");
     }
 }
 
 #[test]
-fn txt_11_a_cut_call_is_not_repaired() {
-    for format in all() {
-        let text = spell(format, "f", &json!({"city": "Rome"}));
-        let at = text.find("Rome").expect("an argument") + 2;
-        let answer = read_with(format, &text[..at], true, false);
-        assert_eq!((answer.text.as_str(), pairs(answer.calls)), ("", calls(&[("f", "{\"city\": \"Ro")])), "{text}");
+fn truncated_call_is_not_repaired() {
+    for format in all_formats() {
+        let text = render_tool_call(format, "f", &json!({"city": "Rome"}));
+        let end = text.find("Rome").expect("an argument") + 2;
+        let output = parse_with(format, &text[..end], true, false);
+        assert_eq!((output.text.as_str(), pairs(output.tool_calls)), ("", calls(&[("f", "{\"city\": \"Ro")])), "{text}");
     }
 }
 
 #[test]
-fn an_answer_that_may_hold_one_call_ends_with_it() {
-    for format in all() {
-        let call = spell(format, "f", &json!({}));
-        let answer = read_with(format, &format!("{call}\n{call}"), false, true);
-        assert_eq!((answer.text.as_str(), answer.calls.len()), ("", 1), "{call}");
+fn single_call_mode_stops_after_first_call() {
+    for format in all_formats() {
+        let call = render_tool_call(format, "f", &json!({}));
+        let output = parse_with(format, &format!("{call}\n{call}"), false, true);
+        assert_eq!((output.text.as_str(), output.tool_calls.len()), ("", 1), "{call}");
     }
 }

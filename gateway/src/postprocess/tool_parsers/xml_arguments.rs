@@ -1,113 +1,106 @@
-//! Arguments that a model writes one by one, a key and a value as bare text between marks.
+//! Converts XML-style key-value tool arguments to JSON.
 //!
-//! They become JSON by the types of the tool's schema: strings as they come, all other values when they are complete. What
-//! is no JSON of its own is a string.
+//! Types come from the tool's schema. Strings are streamed; other values are buffered until
+//! complete and become strings if they are not valid JSON.
 
 use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::parser::Sink;
+use super::parser::ToolCallSink;
 use super::parser::Tool;
 
-/// The arguments of one call after the other.
+/// Writes the arguments of successive calls as JSON objects.
 #[derive(Debug)]
-pub(super) struct Values {
-    offered: Arc<[Tool]>,
+pub(super) struct XmlArgumentWriter {
+    tools: Arc<[Tool]>,
     /// Name of the open call.
     name: String,
-    /// It has an argument.
-    filled: bool,
-    value: Value,
+    has_arguments: bool,
+    value: PendingValue,
 }
 
 #[derive(Debug, Default)]
-enum Value {
+enum PendingValue {
     #[default]
     None,
-    /// A string, which is written as it comes.
-    Words {
-        /// Nothing of it has come.
-        fresh: bool,
-        /// A line end is held back: the last one belongs to the mark behind it.
-        line_end: bool,
+    /// Streamed as it arrives.
+    String {
+        at_start: bool,
+        /// Buffered because the newline before the closing tag is not part of the value.
+        pending_newline: bool,
     },
-    /// Anything else, held until it is complete.
+    /// Buffered until complete.
     Other { schema: Json, text: String },
 }
 
-impl Values {
-    pub(super) fn new(offered: Arc<[Tool]>) -> Self {
-        Self { offered, name: String::new(), filled: false, value: Value::None }
+impl XmlArgumentWriter {
+    pub(super) fn new(tools: Arc<[Tool]>) -> Self {
+        Self { tools, name: String::new(), has_arguments: false, value: PendingValue::None }
     }
 
-    /// A call begins.
-    pub(super) fn begin(&mut self, name: &str, out: &mut Sink<'_>) {
+    pub(super) fn begin_call(&mut self, name: &str, out: &mut ToolCallSink<'_>) {
         name.clone_into(&mut self.name);
-        self.filled = false;
-        out.begin(name);
+        self.has_arguments = false;
+        out.begin_call(name);
     }
 
-    /// A value follows.
-    pub(super) fn key(&mut self, key: &str, out: &mut Sink<'_>) {
-        let tool = self.offered.iter().find(|tool| tool.name == self.name);
-        let schema = tool.map_or(Json::Null, |tool| tool.parameters["properties"][key].clone());
-        let before = if self.filled { ", " } else { "{" };
-        out.arguments(&format!("{before}{}: ", quoted(key)));
-        self.filled = true;
+    pub(super) fn begin_value(&mut self, name: &str, out: &mut ToolCallSink<'_>) {
+        let tool = self.tools.iter().find(|tool| tool.name == self.name);
+        let schema = tool.map_or(Json::Null, |tool| tool.parameters["properties"][name].clone());
+        let separator = if self.has_arguments { ", " } else { "{" };
+        out.push_arguments(&format!("{separator}{}: ", quoted(name)));
+        self.has_arguments = true;
         self.value = if schema["type"] == "string" {
-            out.arguments("\"");
-            Value::Words { fresh: true, line_end: false }
+            out.push_arguments("\"");
+            PendingValue::String { at_start: true, pending_newline: false }
         } else {
-            Value::Other { schema, text: String::new() }
+            PendingValue::Other { schema, text: String::new() }
         };
     }
 
-    /// More of the value.
-    pub(super) fn text(&mut self, text: &str, out: &mut Sink<'_>) {
+    pub(super) fn push_value(&mut self, chunk: &str, out: &mut ToolCallSink<'_>) {
         match &mut self.value {
-            Value::None => {}
-            Value::Other { text: held, .. } => held.push_str(text),
-            Value::Words { fresh, line_end } => {
-                let mut shown = String::new();
-                for c in text.chars() {
-                    if std::mem::take(line_end) {
-                        shown.push('\n');
+            PendingValue::None => {}
+            PendingValue::Other { text: buffer, .. } => buffer.push_str(chunk),
+            PendingValue::String { at_start, pending_newline } => {
+                let mut output = String::new();
+                for c in chunk.chars() {
+                    if std::mem::take(pending_newline) {
+                        output.push('\n');
                     }
                     if c == '\n' {
-                        *line_end = !*fresh;
+                        *pending_newline = !*at_start;
                     } else {
-                        shown.push(c);
+                        output.push(c);
                     }
-                    *fresh = false;
+                    *at_start = false;
                 }
-                let quoted = quoted(&shown);
-                out.arguments(&quoted[1..quoted.len() - 1]);
+                let quoted = quoted(&output);
+                out.push_arguments(&quoted[1..quoted.len() - 1]);
             }
         }
     }
 
-    /// The value is complete.
-    pub(super) fn end(&mut self, out: &mut Sink<'_>) {
+    pub(super) fn end_value(&mut self, out: &mut ToolCallSink<'_>) {
         match std::mem::take(&mut self.value) {
-            Value::None => {}
-            Value::Words { .. } => out.arguments("\""),
-            Value::Other { schema, text } => out.arguments(&json_of(&text, &schema)),
+            PendingValue::None => {}
+            PendingValue::String { .. } => out.push_arguments("\""),
+            PendingValue::Other { schema, text } => out.push_arguments(&value_to_json(&text, &schema)),
         }
     }
 
-    /// The call is complete.
-    pub(super) fn close(&mut self, out: &mut Sink<'_>) {
-        if self.filled {
-            out.arguments("}");
+    pub(super) fn end_call(&mut self, out: &mut ToolCallSink<'_>) {
+        if self.has_arguments {
+            out.push_arguments("}");
         }
-        out.end();
+        out.end_call();
     }
 
-    /// The text is over in the middle of a call: what is held is shown as it is.
-    pub(super) fn cut(&mut self, out: &mut Sink<'_>) {
-        if let Value::Other { text, .. } = std::mem::take(&mut self.value) {
-            out.arguments(&text);
+    /// Emits the buffered value verbatim when the output ends mid-call.
+    pub(super) fn flush_truncated(&mut self, out: &mut ToolCallSink<'_>) {
+        if let PendingValue::Other { text, .. } = std::mem::take(&mut self.value) {
+            out.push_arguments(&text);
         }
     }
 }
@@ -116,25 +109,24 @@ fn quoted(text: &str) -> String {
     Json::from(text).to_string()
 }
 
-/// The JSON of a bare value.
-fn json_of(text: &str, schema: &Json) -> String {
-    let bare = text.trim();
-    let words = |text: &str| {
+fn value_to_json(text: &str, schema: &Json) -> String {
+    let trimmed = text.trim();
+    let as_string = |text: &str| {
         let text = text.strip_prefix('\n').unwrap_or(text);
         quoted(text.strip_suffix('\n').unwrap_or(text))
     };
-    match bare {
+    match trimmed {
         "null" | "None" => "null".to_owned(),
-        _ if may_be_string(schema) => words(text),
-        "True" | "False" => bare.to_lowercase(),
-        _ if serde_json::from_str::<Json>(bare).is_ok() => bare.to_owned(),
-        _ => words(text),
+        _ if may_be_string(schema) => as_string(text),
+        "True" | "False" => trimmed.to_lowercase(),
+        _ if serde_json::from_str::<Json>(trimmed).is_ok() => trimmed.to_owned(),
+        _ => as_string(text),
     }
 }
 
-/// True for a string that may also be something else, as optional ones are.
+/// Whether the schema permits a string, for example as part of a union.
 fn may_be_string(schema: &Json) -> bool {
-    let any = |list: &Json, is: &dyn Fn(&Json) -> bool| list.as_array().is_some_and(|list| list.iter().any(is));
+    let any = |list: &Json, predicate: &dyn Fn(&Json) -> bool| list.as_array().is_some_and(|list| list.iter().any(predicate));
     schema["type"] == "string"
         || any(&schema["type"], &|kind| kind == "string")
         || any(&schema["anyOf"], &may_be_string)

@@ -1,11 +1,11 @@
-//! Text to token ids for byte-level BPE, word by word from a cache.
+//! Fast path for byte-level BPE: pretokenization with a per-word token cache.
 //!
-//! The library's own way keeps offsets and strings for every token, which costs more than the merges do. This one cuts
-//! text into words with the tokenizer's own expressions, asks the library only for words it has not met, and keeps
-//! what it said. It is used for tokenizers whose steps it knows to the letter ([`WordEncoder::new`] says which), and
-//! only when it agrees with the library on [`SAMPLE`].
+//! The `tokenizers` crate tracks offsets and strings for every token, which costs more than the
+//! merges. This encoder splits text with the tokenizer's own regexes and calls the crate only on
+//! cache misses. It is enabled only for supported pipelines (see [`CachedBpeEncoder::new`]) that
+//! pass a self-test against the crate.
 //!
-//! Bounds: [`WORDS_MAX`] words of [`WORD_BYTES_MAX`] bytes in each cache, one cache per text encoded at the same time.
+//! Each concurrent call uses its own cache of at most `MAX_CACHED_WORDS` words.
 
 mod split_patterns;
 
@@ -22,56 +22,53 @@ use tokenizers::ModelWrapper;
 use tokenizers::Tokenizer;
 
 use super::PromptError;
-use crate::postprocess::token_table::char_of;
+use crate::postprocess::token_table::byte_to_char;
 use split_patterns::BYTE_LEVEL;
-use split_patterns::Family;
+use split_patterns::PatternFamily;
 
-/// Words kept; a cache that is full starts anew.
-const WORDS_MAX: usize = 1 << 15;
-/// Longest word kept.
-const WORD_BYTES_MAX: usize = 64;
-/// Caches kept for the next text; more texts at once than this use one that is thrown away.
-const CACHES_MAX: usize = 16;
+/// A full cache is cleared.
+const MAX_CACHED_WORDS: usize = 1 << 15;
+const MAX_CACHED_WORD_BYTES: usize = 64;
+/// Further concurrent calls use a temporary cache.
+const MAX_POOLED_CACHES: usize = 16;
 
-/// What both ways must agree on before this one is used.
-const SAMPLE: &str = "Hello, world!  It's 2024-05-06;\n\n\tfn main() {\r\n  let x = \"\u{e9}\u{301}\";  }   \n \u{a0}I'LL we'll \
+/// The fast path must encode this text exactly as the `tokenizers` crate does.
+const SELF_TEST_TEXT: &str = "Hello, world!  It's 2024-05-06;\n\n\tfn main() {\r\n  let x = \"\u{e9}\u{301}\";  }   \n \u{a0}I'LL we'll \
     \u{c0}\u{df} \u{4f60}\u{597d}\u{ff0c}\u{4e16}\u{754c}123\u{663} \u{1f642}\u{1f44d}\u{1f3fd}\u{200d} \u{5e9}\u{5dc}\u{5d5}\u{5dd}\u{2028} \u{2167}\u{b2} 1234567 12 _a_b__ \u{0} $%^&*~` ...";
 
-/// One cut of a text into pieces; what lies between the matches is a piece too.
+/// One pretokenizer step. Both the matches and the text between them become pieces.
 #[derive(Debug)]
-enum Cut {
-    /// Every digit for itself.
+enum Splitter {
+    /// Isolates each digit.
     Digits,
-    /// Runs of digits.
-    Numbers,
-    /// What an expression matches.
+    DigitRuns,
     Pattern(Box<Regex>),
-    /// The same, of an expression of a known family, which seldom has to be run.
-    Family(Box<Regex>, Family),
+    /// A regex with a hand-written matcher for the common cases.
+    KnownPattern(Box<Regex>, PatternFamily),
 }
 
-/// Words and their tokens.
 #[derive(Debug, Default)]
 struct WordCache {
-    /// Where a word's tokens lie in `ids`: start and count.
-    places: HashMap<Box<str>, (u32, u32), RandomState>,
+    /// Start and length of each word's tokens in `ids`.
+    spans: HashMap<Box<str>, (u32, u32), RandomState>,
     ids: Vec<TokenId>,
 }
 
-/// Encodes text without added tokens.
+/// Encodes text that contains no added tokens.
 #[derive(Debug)]
-pub struct WordEncoder {
-    cuts: Vec<Cut>,
-    /// The tokenizer composes characters first, which changes no ASCII text; other text is the library's.
+pub struct CachedBpeEncoder {
+    splitters: Vec<Splitter>,
+    /// Set for NFC normalization, which can be skipped only for ASCII text.
     ascii_only: bool,
     /// The byte-level character of every byte.
     alphabet: [char; 256],
     caches: Mutex<Vec<WordCache>>,
 }
 
-impl WordEncoder {
-    /// For a BPE tokenizer without dropout, whose normalizer is none or NFC and whose steps are `Digits`, `Split` by an
-    /// expression and, last, `ByteLevel` without a space of its own. `None` for any other.
+impl CachedBpeEncoder {
+    /// Returns `None` unless the tokenizer is BPE without dropout, its normalizer is none or NFC,
+    /// and its pretokenizer consists of `Digits` and regex `Split` steps followed by `ByteLevel`
+    /// without a prefix space.
     #[must_use]
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let ModelWrapper::BPE(bpe) = tokenizer.get_model() else { return None };
@@ -83,161 +80,161 @@ impl WordEncoder {
             Some(normalizer) if serde_json::to_value(normalizer).ok()?["type"] == "NFC" => true,
             Some(_) => return None,
         };
-        let cuts = cuts(&serde_json::to_value(tokenizer.get_pre_tokenizer()?).ok()?)?;
+        let splitters = parse_splitters(&serde_json::to_value(tokenizer.get_pre_tokenizer()?).ok()?)?;
         let encoder = Self {
-            cuts,
+            splitters,
             ascii_only,
-            alphabet: std::array::from_fn(|byte| char_of(byte as u8)),
+            alphabet: std::array::from_fn(|byte| byte_to_char(byte as u8)),
             caches: Mutex::default(),
         };
-        let agrees = [SAMPLE, &SAMPLE.replace(|c: char| !c.is_ascii(), "")].into_iter().all(|text| {
-            let theirs = tokenizer.encode_fast(text, false).map(|encoding| encoding.get_ids().to_vec()).ok();
-            !encoder.takes(text) || encoder.encode(tokenizer, text).ok() == theirs
+        let agrees = [SELF_TEST_TEXT, &SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), "")].into_iter().all(|text| {
+            let expected = tokenizer.encode_fast(text, false).map(|encoding| encoding.get_ids().to_vec()).ok();
+            !encoder.supports(text) || encoder.encode(tokenizer, text).ok() == expected
         });
         agrees.then_some(encoder)
     }
 
-    /// True when this text may be encoded here.
+    /// Whether the fast path applies to `text`.
     #[must_use]
-    pub fn takes(&self, text: &str) -> bool {
+    pub fn supports(&self, text: &str) -> bool {
         !self.ascii_only || text.is_ascii()
     }
 
-    /// Token ids of a text that [`Self::takes`] and that holds no added token.
+    /// Encodes `text`, which must satisfy [`Self::supports`] and contain no added token.
     pub fn encode(&self, tokenizer: &Tokenizer, text: &str) -> Result<Vec<TokenId>, PromptError> {
         let mut cache = self.caches.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
         let mut ids = Vec::with_capacity(text.len() / 3);
-        self.cut(&self.cuts, text, &mut |word| self.word(tokenizer, &mut cache, word, &mut ids))?;
+        self.split(&self.splitters, text, &mut |word| self.encode_word(tokenizer, &mut cache, word, &mut ids))?;
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
-        if caches.len() < CACHES_MAX {
+        if caches.len() < MAX_POOLED_CACHES {
             caches.push(cache);
         }
         Ok(ids)
     }
 
-    /// Applies the cuts one inside the other and hands the pieces on in order.
-    fn cut(&self, cuts: &[Cut], text: &str, each: &mut Each<'_>) -> Result<(), PromptError> {
-        let Some((first, rest)) = cuts.split_first() else { return each(text) };
-        let mut from = 0;
-        let mut piece = |start: usize, end: usize| {
-            if from < start {
-                self.cut(rest, &text[from..start], each)?;
+    /// Applies the splitters recursively and calls `on_word` for each piece in order.
+    fn split(&self, splitters: &[Splitter], text: &str, on_word: &mut WordCallback<'_>) -> Result<(), PromptError> {
+        let Some((first, rest)) = splitters.split_first() else { return on_word(text) };
+        let mut cursor = 0;
+        let mut emit_match = |start: usize, end: usize| {
+            if cursor < start {
+                self.split(rest, &text[cursor..start], on_word)?;
             }
-            from = end;
-            self.cut(rest, &text[start..end], each)
+            cursor = end;
+            self.split(rest, &text[start..end], on_word)
         };
         match first {
-            Cut::Digits => {
-                let mut at = 0;
-                while let Some((start, end)) = next_digit(text, at) {
-                    piece(start, end)?;
-                    at = end;
+            Splitter::Digits => {
+                let mut offset = 0;
+                while let Some((start, end)) = next_digit(text, offset) {
+                    emit_match(start, end)?;
+                    offset = end;
                 }
             }
-            Cut::Numbers => {
-                let mut number = None;
-                for (at, c) in text.char_indices() {
-                    match (number, c.is_numeric()) {
-                        (None, true) => number = Some(at),
+            Splitter::DigitRuns => {
+                let mut run_start = None;
+                for (offset, c) in text.char_indices() {
+                    match (run_start, c.is_numeric()) {
+                        (None, true) => run_start = Some(offset),
                         (Some(start), false) => {
-                            piece(start, at)?;
-                            number = None;
+                            emit_match(start, offset)?;
+                            run_start = None;
                         }
                         _ => {}
                     }
                 }
-                if let Some(start) = number {
-                    piece(start, text.len())?;
+                if let Some(start) = run_start {
+                    emit_match(start, text.len())?;
                 }
             }
-            Cut::Pattern(pattern) => {
+            Splitter::Pattern(pattern) => {
                 for found in pattern.find_iter(text) {
-                    let found = found.map_err(|error| bad(error.to_string()))?;
-                    piece(found.start(), found.end())?;
+                    let found = found.map_err(|error| tokenize_error(error.to_string()))?;
+                    emit_match(found.start(), found.end())?;
                 }
             }
-            Cut::Family(pattern, family) => {
-                let mut at = 0;
-                while at < text.len() {
-                    let (start, end) = match family.known(text, at) {
-                        Some(end) => (at, end),
-                        None => match pattern.find_from_pos(text, at).map_err(|error| bad(error.to_string()))? {
+            Splitter::KnownPattern(pattern, family) => {
+                let mut offset = 0;
+                while offset < text.len() {
+                    let (start, end) = match family.match_end(text, offset) {
+                        Some(end) => (offset, end),
+                        None => match pattern.find_from_pos(text, offset).map_err(|error| tokenize_error(error.to_string()))? {
                             Some(found) => (found.start(), found.end()),
                             None => break,
                         },
                     };
-                    piece(start, end)?;
-                    at = end;
+                    emit_match(start, end)?;
+                    offset = end;
                 }
             }
         }
-        if from < text.len() { self.cut(rest, &text[from..], each) } else { Ok(()) }
+        if cursor < text.len() { self.split(rest, &text[cursor..], on_word) } else { Ok(()) }
     }
 
-    fn word(
+    fn encode_word(
         &self,
         tokenizer: &Tokenizer,
         cache: &mut WordCache,
         word: &str,
         ids: &mut Vec<TokenId>,
     ) -> Result<(), PromptError> {
-        if let Some(&(start, count)) = cache.places.get(word) {
+        if let Some(&(start, count)) = cache.spans.get(word) {
             ids.extend_from_slice(&cache.ids[start as usize..][..count as usize]);
             return Ok(());
         }
-        let written: String = word.bytes().map(|byte| self.alphabet[byte as usize]).collect();
-        let tokens = tokenizer.get_model().tokenize(&written).map_err(|error| bad(error.to_string()))?;
+        let mapped: String = word.bytes().map(|byte| self.alphabet[byte as usize]).collect();
+        let tokens = tokenizer.get_model().tokenize(&mapped).map_err(|error| tokenize_error(error.to_string()))?;
         ids.extend(tokens.iter().map(|token| token.id));
-        if word.len() <= WORD_BYTES_MAX {
-            if cache.places.len() >= WORDS_MAX {
+        if word.len() <= MAX_CACHED_WORD_BYTES {
+            if cache.spans.len() >= MAX_CACHED_WORDS {
                 *cache = WordCache::default();
             }
-            let place = (cache.ids.len() as u32, tokens.len() as u32);
+            let span = (cache.ids.len() as u32, tokens.len() as u32);
             cache.ids.extend(tokens.iter().map(|token| token.id));
-            cache.places.insert(word.into(), place);
+            cache.spans.insert(word.into(), span);
         }
         Ok(())
     }
 }
 
-/// Where the next numeric character is.
-fn next_digit(text: &str, mut from: usize) -> Option<(usize, usize)> {
+/// Returns the byte range of the next numeric character.
+fn next_digit(text: &str, mut cursor: usize) -> Option<(usize, usize)> {
     loop {
-        from += text.as_bytes()[from..].iter().position(|byte| byte.is_ascii_digit() || !byte.is_ascii())?;
-        let c = text[from..].chars().next()?;
-        let end = from + c.len_utf8();
+        cursor += text.as_bytes()[cursor..].iter().position(|byte| byte.is_ascii_digit() || !byte.is_ascii())?;
+        let c = text[cursor..].chars().next()?;
+        let end = cursor + c.len_utf8();
         if c.is_numeric() {
-            return Some((from, end));
+            return Some((cursor, end));
         }
-        from = end;
+        cursor = end;
     }
 }
 
-type Each<'a> = dyn FnMut(&str) -> Result<(), PromptError> + 'a;
+type WordCallback<'a> = dyn FnMut(&str) -> Result<(), PromptError> + 'a;
 
-fn bad(reason: String) -> PromptError {
+fn tokenize_error(reason: String) -> PromptError {
     PromptError::Untokenizable(reason)
 }
 
-/// The cuts of a pre-tokenizer, or `None` when one of its steps is not known here.
-fn cuts(pre_tokenizer: &Json) -> Option<Vec<Cut>> {
+/// Returns `None` if any step is unsupported.
+fn parse_splitters(pre_tokenizer: &Json) -> Option<Vec<Splitter>> {
     let steps = match pre_tokenizer["pretokenizers"].as_array() {
         Some(list) => list.as_slice(),
         None => std::slice::from_ref(pre_tokenizer),
     };
-    let (last, before) = steps.split_last()?;
+    let (last, preceding) = steps.split_last()?;
     let pattern = |text: &str| {
         let regex = Box::new(Regex::new(text).ok()?);
-        Some(match Family::of(text) {
-            Some(family) => Cut::Family(regex, family),
-            None => Cut::Pattern(regex),
+        Some(match PatternFamily::from_regex(text) {
+            Some(family) => Splitter::KnownPattern(regex, family),
+            None => Splitter::Pattern(regex),
         })
     };
-    let mut cuts = Vec::new();
-    for step in before {
-        cuts.push(match step["type"].as_str()? {
-            "Digits" if step["individual_digits"] == true => Cut::Digits,
-            "Digits" => Cut::Numbers,
+    let mut splitters = Vec::new();
+    for step in preceding {
+        splitters.push(match step["type"].as_str()? {
+            "Digits" if step["individual_digits"] == true => Splitter::Digits,
+            "Digits" => Splitter::DigitRuns,
             "Split" if step["behavior"] == "Isolated" && step["invert"] == false => {
                 pattern(step["pattern"]["Regex"].as_str()?)?
             }
@@ -248,9 +245,9 @@ fn cuts(pre_tokenizer: &Json) -> Option<Vec<Cut>> {
         return None;
     }
     if last["use_regex"] == true {
-        cuts.push(pattern(BYTE_LEVEL)?);
+        splitters.push(pattern(BYTE_LEVEL)?);
     }
-    Some(cuts)
+    Some(splitters)
 }
 
 #[cfg(test)]
@@ -262,11 +259,11 @@ mod tests {
     use super::split_patterns::QWEN2;
     use super::*;
 
-    /// A byte-level tokenizer with some merges of its own and these steps before it.
+    /// Builds a byte-level tokenizer with a few merges and the given pretokenizer steps.
     fn tokenizer(normalizer: Json, steps: &[Json]) -> Tokenizer {
         let mut vocab = serde_json::Map::new();
         for byte in 0..=255u8 {
-            vocab.insert(char_of(byte).to_string(), u32::from(byte).into());
+            vocab.insert(byte_to_char(byte).to_string(), u32::from(byte).into());
         }
         let merges =
             ["t h", "th e", "Ġ the", "Ġ a", "i n", "Ġ Ġ", "ĠĠ ĠĠ", "1 2", "Ã ©", "Ġ Ã", "Ċ Ċ", "' s", "l l", "' ll"];
@@ -283,18 +280,18 @@ mod tests {
         })
         .to_string()
         .parse()
-        .expect("a good tokenizer")
+        .expect("a valid tokenizer")
     }
 
     fn byte_level(use_regex: bool) -> Json {
         json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": use_regex})
     }
 
-    fn split(expression: &str) -> Json {
-        json!({"type": "Split", "pattern": {"Regex": expression}, "behavior": "Isolated", "invert": false})
+    fn split(regex: &str) -> Json {
+        json!({"type": "Split", "pattern": {"Regex": regex}, "behavior": "Isolated", "invert": false})
     }
 
-    /// The steps of the families that are met: GPT-2, SmolLM, StarCoder, Llama 3, one that matches empty text, Qwen 2.
+    /// GPT-2, SmolLM, StarCoder, Llama 3, a regex that matches empty text, and Qwen 2.
     fn families() -> Vec<Tokenizer> {
         let digits = |individual: bool| json!({"type": "Digits", "individual_digits": individual});
         vec![
@@ -308,33 +305,33 @@ mod tests {
     }
 
     #[test]
-    fn only_steps_known_to_the_letter_are_taken() {
-        assert!(families().iter().all(|tokenizer| WordEncoder::new(tokenizer).is_some()));
+    fn unsupported_pipelines_disable_the_fast_path() {
+        assert!(families().iter().all(|tokenizer| CachedBpeEncoder::new(tokenizer).is_some()));
         let spaced = json!({"type": "ByteLevel", "add_prefix_space": true, "trim_offsets": true, "use_regex": true});
-        assert!(WordEncoder::new(&tokenizer(Json::Null, &[spaced])).is_none());
-        assert!(WordEncoder::new(&tokenizer(json!({"type": "Lowercase"}), &[byte_level(true)])).is_none());
-        assert!(WordEncoder::new(&tokenizer(Json::Null, &[json!({"type": "Whitespace"}), byte_level(true)])).is_none());
+        assert!(CachedBpeEncoder::new(&tokenizer(Json::Null, &[spaced])).is_none());
+        assert!(CachedBpeEncoder::new(&tokenizer(json!({"type": "Lowercase"}), &[byte_level(true)])).is_none());
+        assert!(CachedBpeEncoder::new(&tokenizer(Json::Null, &[json!({"type": "Whitespace"}), byte_level(true)])).is_none());
     }
 
     #[test]
-    fn a_full_cache_starts_anew_and_changes_nothing() {
+    fn cache_overflow_does_not_change_output() {
         let tokenizer = &families()[0];
-        let encoder = WordEncoder::new(tokenizer).expect("known");
-        let text: String = (0..WORDS_MAX + 10).map(|number| format!(" {number}")).collect();
-        let theirs = tokenizer.encode_fast(text.as_str(), false).expect("encodes").get_ids().to_vec();
+        let encoder = CachedBpeEncoder::new(tokenizer).expect("known");
+        let text: String = (0..MAX_CACHED_WORDS + 10).map(|number| format!(" {number}")).collect();
+        let expected = tokenizer.encode_fast(text.as_str(), false).expect("encodes").get_ids().to_vec();
         for _ in 0..2 {
-            assert_eq!(encoder.encode(tokenizer, &text), Ok(theirs.clone()));
+            assert_eq!(encoder.encode(tokenizer, &text), Ok(expected.clone()));
         }
     }
 
     #[test]
-    fn a_million_spaces_are_text() {
-        // The expression alone gives up on them.
+    fn encodes_a_million_spaces() {
+        // The regex engine alone fails on this input.
         let families = families();
         for tokenizer in [&families[0], &families[3]] {
-            let encoder = WordEncoder::new(tokenizer).expect("known");
-            for white in [" ", "\u{a0}"] {
-                let ids = encoder.encode(tokenizer, &(white.repeat(1_100_000) + "x"));
+            let encoder = CachedBpeEncoder::new(tokenizer).expect("known");
+            for whitespace in [" ", "\u{a0}"] {
+                let ids = encoder.encode(tokenizer, &(whitespace.repeat(1_100_000) + "x"));
                 assert!(ids.is_ok_and(|ids| ids.len() > 10_000));
             }
         }
@@ -342,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ids_are_those_of_the_library(
+        fn matches_the_tokenizers_crate(
             text in prop_oneof![
                 any::<String>(),
                 "[ \n\t\r'a-dA-D0-9é٣²Ⅷ\u{301}\u{a0}\u{2028}你🙂<|>.]{0,60}",
@@ -350,15 +347,15 @@ mod tests {
                 "( the| a|in|'ll|'s|12|  |\n\n){0,20}",
             ],
         ) {
-            thread_local!(static FAMILIES: Vec<(Tokenizer, WordEncoder)> = families()
+            thread_local!(static FAMILIES: Vec<(Tokenizer, CachedBpeEncoder)> = families()
                 .into_iter()
-                .map(|tokenizer| { let encoder = WordEncoder::new(&tokenizer).expect("known"); (tokenizer, encoder) })
+                .map(|tokenizer| { let encoder = CachedBpeEncoder::new(&tokenizer).expect("known"); (tokenizer, encoder) })
                 .collect());
             FAMILIES.with(|families| {
                 for (tokenizer, encoder) in families {
-                    if encoder.takes(&text) {
-                        let theirs = tokenizer.encode_fast(text.as_str(), false).expect("encodes").get_ids().to_vec();
-                        prop_assert_eq!(encoder.encode(tokenizer, &text).expect("encodes"), theirs);
+                    if encoder.supports(&text) {
+                        let expected = tokenizer.encode_fast(text.as_str(), false).expect("encodes").get_ids().to_vec();
+                        prop_assert_eq!(encoder.encode(tokenizer, &text).expect("encodes"), expected);
                     }
                 }
                 Ok(())

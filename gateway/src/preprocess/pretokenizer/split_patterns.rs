@@ -1,126 +1,117 @@
-//! Where known expressions end a match, without running them.
+//! Hand-written matchers for well-known pretokenizer regexes.
 //!
-//! Called by the word encoder for every piece of a text. Most of what people write is ASCII, and there a look at a few
-//! bytes says what the expression would, a hundred times sooner. Never guesses: where a character of another script
-//! could change the match, the answer is `None` and the expression is asked.
+//! On ASCII text they are about 100 times faster than the regex. If a non-ASCII character could
+//! affect the match, they return `None` and the caller runs the regex.
 
-/// How GPT-2 cuts text, which a `ByteLevel` step does when asked for its expression.
+/// GPT-2's regex, used by `ByteLevel` with `use_regex`.
 pub(super) const BYTE_LEVEL: &str = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+";
-/// How Llama 3 cuts text.
 pub(super) const LLAMA3: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-/// How Qwen 2 cuts text.
 pub(super) const QWEN2: &str =
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
-/// What all of them take for a word of its own behind an apostrophe.
+/// Suffixes that all three regexes split off after an apostrophe.
 const CONTRACTIONS: [&[u8]; 7] = [b"s", b"t", b"re", b"ve", b"m", b"ll", b"d"];
 
-/// Expressions that differ in a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Family {
-    /// GPT-2's. A space goes with whatever follows it.
+pub(super) enum PatternFamily {
+    /// A space attaches to the following piece.
     Gpt2,
-    /// Llama 3's and Qwen 2's. Line ends are taken first, and any one sign goes with the word behind it.
-    Lines {
-        /// Longest number.
-        digits: usize,
+    /// Also covers Qwen 2. Newlines match first, and one symbol may prefix a word.
+    Llama3 {
+        max_digits: usize,
     },
 }
 
-/// What the expressions tell apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ByteClass {
     Letter,
     Digit,
-    White,
-    Sign,
-    /// Part of a character that is not ASCII.
-    Foreign,
+    Whitespace,
+    Symbol,
+    NonAscii,
 }
 
-/// The kind of every byte: each one of a text is looked up.
-const KINDS: [Kind; 256] = {
-    let mut kinds = [Kind::Sign; 256];
+const BYTE_CLASSES: [ByteClass; 256] = {
+    let mut classes = [ByteClass::Symbol; 256];
     let mut byte = 0;
-    while byte < kinds.len() {
-        kinds[byte] = match byte as u8 {
-            b'a'..=b'z' | b'A'..=b'Z' => Kind::Letter,
-            b'0'..=b'9' => Kind::Digit,
-            b'\t'..=b'\r' | b' ' => Kind::White,
-            0x80.. => Kind::Foreign,
-            _ => Kind::Sign,
+    while byte < classes.len() {
+        classes[byte] = match byte as u8 {
+            b'a'..=b'z' | b'A'..=b'Z' => ByteClass::Letter,
+            b'0'..=b'9' => ByteClass::Digit,
+            b'\t'..=b'\r' | b' ' => ByteClass::Whitespace,
+            0x80.. => ByteClass::NonAscii,
+            _ => ByteClass::Symbol,
         };
         byte += 1;
     }
-    kinds
+    classes
 };
 
-impl Kind {
-    fn of(byte: u8) -> Self {
-        KINDS[usize::from(byte)]
+impl ByteClass {
+    fn from_byte(byte: u8) -> Self {
+        BYTE_CLASSES[usize::from(byte)]
     }
 }
 
-impl Family {
-    /// The family of an expression.
-    pub(super) fn of(expression: &str) -> Option<Self> {
-        match expression {
+impl PatternFamily {
+    pub(super) fn from_regex(regex: &str) -> Option<Self> {
+        match regex {
             BYTE_LEVEL => Some(Self::Gpt2),
-            LLAMA3 => Some(Self::Lines { digits: 3 }),
-            QWEN2 => Some(Self::Lines { digits: 1 }),
+            LLAMA3 => Some(Self::Llama3 { max_digits: 3 }),
+            QWEN2 => Some(Self::Llama3 { max_digits: 1 }),
             _ => None,
         }
     }
 
-    /// The end of the match at `at`, where it is certain.
-    pub(super) fn known(self, text: &str, at: usize) -> Option<usize> {
+    /// Returns the end of the match at `offset`, or `None` if the regex must decide.
+    pub(super) fn match_end(self, text: &str, offset: usize) -> Option<usize> {
         let bytes = text.as_bytes();
-        self.contraction(bytes, at).or_else(|| self.run(bytes, at)).or_else(|| self.white(text, at))
+        self.match_contraction(bytes, offset).or_else(|| self.match_run(bytes, offset)).or_else(|| self.match_whitespace(text, offset))
     }
 
-    fn contraction(self, text: &[u8], at: usize) -> Option<usize> {
-        let rest = text[at..].strip_prefix(b"'")?;
-        let said = |word: &&&[u8]| {
-            rest.get(..word.len()).is_some_and(|said| match self {
-                Self::Gpt2 => said == **word,
-                Self::Lines { .. } => said.eq_ignore_ascii_case(word),
+    fn match_contraction(self, text: &[u8], offset: usize) -> Option<usize> {
+        let rest = text[offset..].strip_prefix(b"'")?;
+        let is_match = |suffix: &&&[u8]| {
+            rest.get(..suffix.len()).is_some_and(|candidate| match self {
+                Self::Gpt2 => candidate == **suffix,
+                Self::Llama3 { .. } => candidate.eq_ignore_ascii_case(suffix),
             })
         };
-        CONTRACTIONS.iter().find(said).map(|word| at + 1 + word.len())
+        CONTRACTIONS.iter().find(is_match).map(|suffix| offset + 1 + suffix.len())
     }
 
-    /// Letters, digits or other signs in a row, with what goes before them.
-    fn run(self, text: &[u8], at: usize) -> Option<usize> {
-        let kind = |at: usize| text.get(at).map(|byte| Kind::of(*byte));
-        let leads = text[at] == b' ' || (self.leads(text[at]) && kind(at + 1) == Some(Kind::Letter));
-        let start = at + usize::from(leads);
-        let kind = kind(start).filter(|kind| !matches!(kind, Kind::White | Kind::Foreign))?;
-        let longest = match self {
-            Self::Lines { .. } if kind == Kind::Digit && leads => return None,
-            Self::Lines { digits } if kind == Kind::Digit => digits,
+    /// Matches a run of letters, digits or symbols, with its optional prefix.
+    fn match_run(self, text: &[u8], offset: usize) -> Option<usize> {
+        let class = |offset: usize| text.get(offset).map(|byte| ByteClass::from_byte(*byte));
+        let has_prefix = text[offset] == b' ' || (self.can_prefix_word(text[offset]) && class(offset + 1) == Some(ByteClass::Letter));
+        let start = offset + usize::from(has_prefix);
+        let class = class(start).filter(|class| !matches!(class, ByteClass::Whitespace | ByteClass::NonAscii))?;
+        let max_len = match self {
+            Self::Llama3 { .. } if class == ByteClass::Digit && has_prefix => return None,
+            Self::Llama3 { max_digits } if class == ByteClass::Digit => max_digits,
             _ => usize::MAX,
         };
-        let row = text[start..].iter().take(longest).take_while(|byte| Kind::of(**byte) == kind).count();
-        let end = start + row;
+        let run_len = text[start..].iter().take(max_len).take_while(|byte| ByteClass::from_byte(**byte) == class).count();
+        let end = start + run_len;
         if text.get(end).is_some_and(|byte| !byte.is_ascii()) {
             return None;
         }
-        if kind != Kind::Sign || self == Self::Gpt2 {
+        if class != ByteClass::Symbol || self == Self::Gpt2 {
             return Some(end);
         }
         Some(end + text[end..].iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count())
     }
 
-    /// Whether it goes with the word behind it, a space aside.
-    fn leads(self, byte: u8) -> bool {
-        self != Self::Gpt2 && matches!(Kind::of(byte), Kind::White | Kind::Sign) && !matches!(byte, b'\r' | b'\n')
+    /// Spaces are handled separately by the caller.
+    fn can_prefix_word(self, byte: u8) -> bool {
+        self != Self::Gpt2 && matches!(ByteClass::from_byte(byte), ByteClass::Whitespace | ByteClass::Symbol) && !matches!(byte, b'\r' | b'\n')
     }
 
-    /// White characters: as `\s+(?!\S)` all but the last, or all at the end of the text. Expressions that know lines take
-    /// everything up to the last line end first. The expression itself would try every length, one by one.
-    fn white(self, text: &str, at: usize) -> Option<usize> {
-        let (mut count, mut last, mut line_end, mut end) = (0, at, None, at);
-        for c in text[at..].chars().take_while(|c| c.is_whitespace()) {
+    /// Matches `\s+(?!\S)` without backtracking: all whitespace but the last character, or all of
+    /// it at the end of the text. The Llama 3 family first matches up to the last newline.
+    fn match_whitespace(self, text: &str, offset: usize) -> Option<usize> {
+        let (mut count, mut last, mut line_end, mut end) = (0, offset, None, offset);
+        for c in text[offset..].chars().take_while(|c| c.is_whitespace()) {
             (count, last, end) = (count + 1, end, end + c.len_utf8());
             if matches!(c, '\r' | '\n') {
                 line_end = Some(end);
@@ -128,12 +119,12 @@ impl Family {
         }
         match (self, text.as_bytes().get(end)) {
             _ if count == 0 => None,
-            (Self::Lines { .. }, _) if line_end.is_some() => line_end,
+            (Self::Llama3 { .. }, _) if line_end.is_some() => line_end,
             (_, None) => Some(end),
             _ if count > 1 => Some(last),
-            // A single one stands alone unless it goes with what follows.
-            (Self::Gpt2, _) => (!text[at..].starts_with(' ')).then_some(end),
-            (Self::Lines { .. }, Some(next)) => next.is_ascii_digit().then_some(end),
+            // A single whitespace character is a piece unless it attaches to the next one.
+            (Self::Gpt2, _) => (!text[offset..].starts_with(' ')).then_some(end),
+            (Self::Llama3 { .. }, Some(next)) => next.is_ascii_digit().then_some(end),
         }
     }
 }

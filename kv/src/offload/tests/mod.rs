@@ -1,4 +1,4 @@
-//! The tiers on real files and on files with faults.
+//! Tests the offload store with real files and with fault injection.
 
 use std::collections::HashMap;
 use std::fs;
@@ -15,359 +15,358 @@ use crate::hash::block_hash;
 
 mod reader;
 
-const BLOCK: usize = 4;
-const BYTES: usize = 5_000;
-const SHAPE: TierShape = TierShape { block_bytes: BYTES, block_tokens: BLOCK, layout_digest: 7, seed: HashSeed(1) };
-/// Bytes of a place on disk.
-const PLACE: u64 = 8_192;
-const WITHIN: Duration = Duration::from_secs(20);
+const BLOCK_SIZE: usize = 4;
+const BLOCK_BYTES: usize = 5_000;
+const SPEC: OffloadBlockSpec = OffloadBlockSpec { block_bytes: BLOCK_BYTES, block_size: BLOCK_SIZE, layout_digest: 7, seed: HashSeed(1) };
+const SLOT_BYTES: u64 = 8_192;
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn tokens(n: u32) -> Vec<TokenId> {
-    (0..BLOCK as u32).map(|at| n * 10 + at).collect()
+    (0..BLOCK_SIZE as u32).map(|offset| n * 10 + offset).collect()
 }
 
 fn content(n: u32) -> Vec<u8> {
-    (0..BYTES).map(|at| (at as u32).wrapping_mul(n + 3).wrapping_add(at as u32 >> 8) as u8).collect()
+    (0..BLOCK_BYTES).map(|offset| (offset as u32).wrapping_mul(n + 3).wrapping_add(offset as u32 >> 8) as u8).collect()
 }
 
 /// The first `count` blocks of one chain.
 fn chain(from: u32, count: u32) -> Vec<BlockHash> {
     let mut hashes: Vec<BlockHash> = Vec::new();
     for n in from..from + count {
-        hashes.push(block_hash(SHAPE.seed, hashes.last().copied(), &tokens(n)));
+        hashes.push(block_hash(SPEC.seed, hashes.last().copied(), &tokens(n)));
     }
     hashes
 }
 
-fn block(from: u32, index: u32) -> TierBlock {
+fn block(from: u32, index: u32) -> OffloadedBlock {
     let hashes = chain(from, index + 1);
-    let parent = index.checked_sub(1).map(|before| hashes[before as usize]);
+    let parent = index.checked_sub(1).map(|parent_index| hashes[parent_index as usize]);
     let n = from + index;
-    TierBlock { hash: hashes[index as usize], parent, tokens: tokens(n).into(), bytes: content(n).into() }
+    OffloadedBlock { hash: hashes[index as usize], parent, tokens: tokens(n).into(), bytes: content(n).into() }
 }
 
-fn options(folder: &Path, host_blocks: u64, disk_blocks: u64) -> TierOptions {
+fn options(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
     let disk =
-        (disk_blocks > 0).then(|| DiskOptions { folder: folder.to_owned(), bytes: disk_blocks * PLACE, file: None });
-    TierOptions { host_bytes: host_blocks * (BYTES + 4 * BLOCK) as u64, disk }
+        (disk_blocks > 0).then(|| DiskOptions { dir: dir.to_owned(), bytes: disk_blocks * SLOT_BYTES, file: None });
+    OffloadOptions { host_bytes: host_blocks * (BLOCK_BYTES + 4 * BLOCK_SIZE) as u64, disk }
 }
 
-fn open(options: &TierOptions) -> Tiers {
-    Tiers::open(options, SHAPE).expect("opens").expect("there is a tier")
+fn open(options: &OffloadOptions) -> OffloadStore {
+    OffloadStore::open(options, SPEC).expect("opens").expect("there is a tier")
 }
 
-fn until(what: &str, mut reached: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !reached() {
-        assert!(began.elapsed() < WITHIN, "{what}");
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "{description}");
         std::thread::park_timeout(Duration::from_millis(1));
     }
 }
 
-/// Hands a whole chain down, leaves first, as a pool evicts it.
-fn put(tiers: &Tiers, from: u32, count: u32) {
+/// Offloads a chain tail first, in the block pool's eviction order.
+fn offload_chain(store: &OffloadStore, from: u32, count: u32) {
     for index in (0..count).rev() {
         let block = block(from, index);
-        if tiers.wants(block.hash) {
-            tiers.offer(block);
+        if store.should_offload(block.hash) {
+            store.offload(block);
         }
     }
 }
 
-fn settle(tiers: &Tiers) {
-    until("all is written", || tiers.stats().leaving == 0 && tiers.stats().reading == 0);
-    tiers.check().expect("whole");
+fn wait_idle(store: &OffloadStore) {
+    wait_until("pending I/O completes", || store.stats().pending_writes == 0 && store.stats().pending_reads == 0);
+    store.check_invariants().expect("invariants hold");
 }
 
-/// Fetches a chain and waits for all of it; `None` for blocks that came to nothing.
-fn fetch(tiers: &Tiers, ticket: u64, chain: &[BlockHash]) -> Vec<Option<Arc<TierBlock>>> {
-    tiers.fetch(Ticket(ticket), chain);
-    let mut found: HashMap<usize, Option<Arc<TierBlock>>> = HashMap::new();
-    until("every block arrives or fails", || {
-        let arrived = tiers.arrived(Duration::from_millis(20)).into_iter();
-        found.extend(arrived.filter(|arrival| arrival.ticket == Ticket(ticket)).map(|a| (a.index, a.block)));
+/// Fetches a chain and waits for every result. Misses are `None`.
+fn fetch(store: &OffloadStore, fetch_id: u64, chain: &[BlockHash]) -> Vec<Option<Arc<OffloadedBlock>>> {
+    store.fetch(FetchId(fetch_id), chain);
+    let mut found: HashMap<usize, Option<Arc<OffloadedBlock>>> = HashMap::new();
+    wait_until("every block arrives or fails", || {
+        let results = store.poll_results(Duration::from_millis(20)).into_iter();
+        found.extend(results.filter(|result| result.fetch_id == FetchId(fetch_id)).map(|a| (a.index, a.block)));
         found.len() == chain.len()
     });
     (0..chain.len()).map(|index| found.remove(&index).expect("arrived")).collect()
 }
 
-fn assert_whole(found: &[Option<Arc<TierBlock>>], from: u32) {
+fn assert_intact(found: &[Option<Arc<OffloadedBlock>>], from: u32) {
     for (index, found) in found.iter().enumerate() {
-        let right = block(from, index as u32);
-        assert_eq!(found.as_deref(), Some(&right), "block {index}");
+        let expected = block(from, index as u32);
+        assert_eq!(found.as_deref(), Some(&expected), "block {index}");
     }
 }
 
 #[test]
-fn the_host_gives_to_the_disk_and_both_give_back() {
-    let folder = tempfile::tempdir().expect("folder");
-    let tiers = open(&options(folder.path(), 2, 8));
-    put(&tiers, 0, 6);
-    settle(&tiers);
-    let stats = tiers.stats();
+fn host_spills_to_disk_and_both_serve_fetches() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let store = open(&options(dir.path(), 2, 8));
+    offload_chain(&store, 0, 6);
+    wait_idle(&store);
+    let stats = store.stats();
     assert_eq!((stats.host.blocks, stats.disk.blocks, stats.host.evicted), (2, 4, 4));
     let hashes = chain(0, 6);
-    assert_eq!(tiers.worth(&hashes).map(|worth| worth.blocks), Some(6));
-    assert_whole(&fetch(&tiers, 1, &hashes), 0);
-    settle(&tiers);
-    assert!(tiers.stats().disk.bytes_per_second > 0.0);
-    let mut told: HashMap<Tier, Vec<BlockHash>> = HashMap::new();
-    for event in tiers.take_events() {
+    assert_eq!(store.plan_fetch(&hashes).map(|worth| worth.blocks), Some(6));
+    assert_intact(&fetch(&store, 1, &hashes), 0);
+    wait_idle(&store);
+    assert!(store.stats().disk.bytes_per_second > 0.0);
+    let mut published: HashMap<Tier, Vec<BlockHash>> = HashMap::new();
+    for event in store.take_events() {
         match event {
-            KvEvent::StoredBelow { tier, blocks, .. } => told.entry(tier).or_default().extend(blocks),
-            KvEvent::RemovedBelow { tier, blocks } => {
-                told.entry(tier).or_default().retain(|hash| !blocks.contains(hash));
+            KvEvent::OffloadStored { tier, blocks, .. } => published.entry(tier).or_default().extend(blocks),
+            KvEvent::OffloadRemoved { tier, blocks } => {
+                published.entry(tier).or_default().retain(|hash| !blocks.contains(hash));
             }
             other => panic!("{other:?}"),
         }
     }
-    for (tier, held) in tiers.inventory() {
-        let mut held: Vec<BlockHash> = held.into_iter().map(|(_, hash)| hash).collect();
-        let told = told.get_mut(&tier).expect("told");
-        held.sort_unstable();
-        told.sort_unstable();
-        assert_eq!(&held, told, "{tier:?}");
+    for (tier, stored) in store.inventory() {
+        let mut stored: Vec<BlockHash> = stored.into_iter().map(|(_, hash)| hash).collect();
+        let published = published.get_mut(&tier).expect("tier has events");
+        stored.sort_unstable();
+        published.sort_unstable();
+        assert_eq!(&stored, published, "{tier:?}");
     }
 }
 
 #[test]
-fn a_disk_survives_its_process_and_keeps_its_bound() {
-    let folder = tempfile::tempdir().expect("folder");
-    let tiers = open(&options(folder.path(), 3, 8));
-    put(&tiers, 0, 6);
-    tiers.close(WITHIN);
-    let tiers = open(&options(folder.path(), 0, 8));
-    let held: usize = tiers.inventory().iter().map(|(_, held)| held.len()).sum();
-    assert_eq!(held, 6, "what lay in the host's memory was written at the end");
-    assert_whole(&fetch(&tiers, 1, &chain(0, 6)), 0);
-    put(&tiers, 100, 6);
-    settle(&tiers);
-    assert_eq!((tiers.stats().disk.blocks, tiers.stats().disk.evicted), (8, 4));
-    assert!(fs::metadata(folder.path().join("blocks")).expect("file").len() <= 8 * PLACE);
-    assert_whole(&fetch(&tiers, 2, &chain(100, 6)), 100);
-    drop(tiers);
-    let tiers = open(&options(folder.path(), 0, 2));
-    assert_eq!(tiers.stats().disk.blocks, 2, "a smaller one keeps what lies in its places");
-    assert!(fs::metadata(folder.path().join("blocks")).expect("file").len() <= 2 * PLACE);
-    tiers.clear();
-    drop(tiers);
-    assert_eq!(open(&options(folder.path(), 0, 2)).stats().disk.blocks, 0, "cleared for good");
+fn disk_tier_persists_and_respects_capacity() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let store = open(&options(dir.path(), 3, 8));
+    offload_chain(&store, 0, 6);
+    store.close(TIMEOUT);
+    let store = open(&options(dir.path(), 0, 8));
+    let stored: usize = store.inventory().iter().map(|(_, stored)| stored.len()).sum();
+    assert_eq!(stored, 6, "close flushes host blocks to disk");
+    assert_intact(&fetch(&store, 1, &chain(0, 6)), 0);
+    offload_chain(&store, 100, 6);
+    wait_idle(&store);
+    assert_eq!((store.stats().disk.blocks, store.stats().disk.evicted), (8, 4));
+    assert!(fs::metadata(dir.path().join("blocks")).expect("file").len() <= 8 * SLOT_BYTES);
+    assert_intact(&fetch(&store, 2, &chain(100, 6)), 100);
+    drop(store);
+    let store = open(&options(dir.path(), 0, 2));
+    assert_eq!(store.stats().disk.blocks, 2, "a shrunken tier keeps the slots still in range");
+    assert!(fs::metadata(dir.path().join("blocks")).expect("file").len() <= 2 * SLOT_BYTES);
+    store.clear();
+    drop(store);
+    assert_eq!(open(&options(dir.path(), 0, 2)).stats().disk.blocks, 0, "clear is persistent");
 }
 
 #[test]
-fn one_folder_has_one_owner_and_one_shape() {
-    let folder = tempfile::tempdir().expect("folder");
-    let settings = options(folder.path(), 0, 4);
-    let tiers = open(&settings);
-    put(&tiers, 0, 2);
-    settle(&tiers);
-    assert!(matches!(Tiers::open(&settings, SHAPE), Err(DiskError::InUse(_))));
-    drop(tiers);
-    let small = options(folder.path(), 0, 0);
+fn open_checks_lock_capacity_and_spec() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let settings = options(dir.path(), 0, 4);
+    let store = open(&settings);
+    offload_chain(&store, 0, 2);
+    wait_idle(&store);
+    assert!(matches!(OffloadStore::open(&settings, SPEC), Err(DiskError::InUse(_))));
+    drop(store);
+    let small = options(dir.path(), 0, 0);
     let small =
-        TierOptions { disk: Some(DiskOptions { folder: folder.path().into(), bytes: 100, file: None }), ..small };
-    assert!(matches!(Tiers::open(&small, SHAPE), Err(DiskError::TooSmall { place_bytes: 8_192, .. })));
-    let other = TierShape { layout_digest: 8, ..SHAPE };
-    let tiers = Tiers::open(&settings, other).expect("opens").expect("there");
-    assert_eq!(tiers.stats().disk.blocks, 0, "another layout's blocks are given up");
-    assert!(Tiers::open(&TierOptions::default(), SHAPE).expect("nothing to open").is_none());
+        OffloadOptions { disk: Some(DiskOptions { dir: dir.path().into(), bytes: 100, file: None }), ..small };
+    assert!(matches!(OffloadStore::open(&small, SPEC), Err(DiskError::TooSmall { slot_bytes: 8_192, .. })));
+    let other = OffloadBlockSpec { layout_digest: 8, ..SPEC };
+    let store = OffloadStore::open(&settings, other).expect("opens").expect("there");
+    assert_eq!(store.stats().disk.blocks, 0, "blocks of another layout are discarded");
+    assert!(OffloadStore::open(&OffloadOptions::default(), SPEC).expect("nothing to open").is_none());
 }
 
 #[test]
-fn a_busy_block_stays_and_one_off_blocks_do_not_push_it_out() {
-    let folder = tempfile::tempdir().expect("folder");
-    let tiers = open(&options(folder.path(), 0, 4));
+fn hot_blocks_survive_a_scan() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let store = open(&options(dir.path(), 0, 4));
     let hot = chain(0, 2);
-    (0..5).for_each(|_| tiers.note(&hot));
-    put(&tiers, 0, 2);
-    settle(&tiers);
+    (0..5).for_each(|_| store.record_access(&hot));
+    offload_chain(&store, 0, 2);
+    wait_idle(&store);
     for from in (100..200).step_by(10) {
-        put(&tiers, from, 2);
-        settle(&tiers);
+        offload_chain(&store, from, 2);
+        wait_idle(&store);
     }
-    assert_whole(&fetch(&tiers, 1, &hot), 0);
-    assert!(tiers.stats().disk.refused > 0);
+    assert_intact(&fetch(&store, 1, &hot), 0);
+    assert!(store.stats().disk.rejected > 0);
 }
 
 #[test]
-fn xfr_10_a_torn_index_and_changed_bytes_are_misses() {
-    let folder = tempfile::tempdir().expect("folder");
-    let settings = options(folder.path(), 0, 8);
-    let tiers = open(&settings);
-    put(&tiers, 0, 4);
-    tiers.close(WITHIN);
-    let (index, blocks) = (folder.path().join("index"), folder.path().join("blocks"));
-    // The index torn in its last line: the first block of the chain was written last.
+fn torn_index_and_corrupt_blocks_are_misses() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let settings = options(dir.path(), 0, 8);
+    let store = open(&settings);
+    offload_chain(&store, 0, 4);
+    store.close(TIMEOUT);
+    let (index, blocks) = (dir.path().join("index"), dir.path().join("blocks"));
+    // Tear the last index record, which belongs to block 0.
     let bytes = fs::read(&index).expect("index");
     fs::write(&index, &bytes[..bytes.len() - 10]).expect("torn");
-    // One byte of the second place flipped: block 2 of the chain.
+    // Flip a bit in the second slot, which stores block 2.
     let mut content = fs::read(&blocks).expect("blocks");
-    content[PLACE as usize + 300] ^= 1;
+    content[SLOT_BYTES as usize + 300] ^= 1;
     fs::write(&blocks, &content).expect("changed");
-    let tiers = open(&settings);
-    assert_eq!(tiers.stats().disk.blocks, 3);
-    let found = fetch(&tiers, 1, &chain(0, 4));
-    let whole: Vec<bool> = found.iter().map(Option::is_some).collect();
-    assert_eq!(whole, [false, true, false, true]);
-    assert_eq!((tiers.stats().disk.corrupt, tiers.stats().disk.unreadable), (1, 0));
-    assert_eq!(tiers.stats().disk.blocks, 2, "what cannot be trusted is forgotten");
-    drop(tiers);
-    // Truncated in the middle of a place.
-    fs::write(&blocks, &content[..PLACE as usize / 2]).expect("truncated");
-    let tiers = open(&settings);
-    assert!(fetch(&tiers, 1, &chain(0, 4)).iter().all(Option::is_none));
-    assert_eq!((tiers.stats().disk.unreadable, tiers.stats().disk.blocks), (2, 0));
-    put(&tiers, 0, 4);
-    settle(&tiers);
-    assert_whole(&fetch(&tiers, 2, &chain(0, 4)), 0);
+    let store = open(&settings);
+    assert_eq!(store.stats().disk.blocks, 3);
+    let found = fetch(&store, 1, &chain(0, 4));
+    let intact: Vec<bool> = found.iter().map(Option::is_some).collect();
+    assert_eq!(intact, [false, true, false, true]);
+    assert_eq!((store.stats().disk.corrupt, store.stats().disk.read_errors), (1, 0));
+    assert_eq!(store.stats().disk.blocks, 2, "the corrupt block is removed");
+    drop(store);
+    // Truncate the block file in the middle of a slot.
+    fs::write(&blocks, &content[..SLOT_BYTES as usize / 2]).expect("truncated");
+    let store = open(&settings);
+    assert!(fetch(&store, 1, &chain(0, 4)).iter().all(Option::is_none));
+    assert_eq!((store.stats().disk.read_errors, store.stats().disk.blocks), (2, 0));
+    offload_chain(&store, 0, 4);
+    wait_idle(&store);
+    assert_intact(&fetch(&store, 2, &chain(0, 4)), 0);
 }
 
-/// A file whose faults are switched on and off.
+/// An in-memory block file with fault injection.
 #[derive(Debug)]
-struct Faulty {
+struct FaultyFile {
     pages: Mutex<Vec<u8>>,
-    mode: Mutex<Mode>,
+    mode: Mutex<FaultMode>,
     changed: Condvar,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    Works,
-    /// Nothing can be read.
+enum FaultMode {
+    Healthy,
+    /// Reads fail.
     Unreadable,
-    /// Nothing can be written.
+    /// Writes fail.
     Full,
-    /// Reads and writes take as long as this lasts.
+    /// Reads and writes block until the mode changes.
     Hangs,
 }
 
-impl Faulty {
+impl FaultyFile {
     fn new() -> Arc<Self> {
-        Arc::new(Self { pages: Mutex::default(), mode: Mutex::new(Mode::Works), changed: Condvar::new() })
+        Arc::new(Self { pages: Mutex::default(), mode: Mutex::new(FaultMode::Healthy), changed: Condvar::new() })
     }
 
-    fn set(&self, mode: Mode) {
+    fn set(&self, mode: FaultMode) {
         *self.mode.lock().expect("lock") = mode;
         self.changed.notify_all();
     }
 
-    fn pass(&self) -> Mode {
-        let hangs = |mode: &mut Mode| *mode == Mode::Hangs;
+    fn wait_while_hung(&self) -> FaultMode {
+        let hangs = |mode: &mut FaultMode| *mode == FaultMode::Hangs;
         *self.changed.wait_while(self.mode.lock().expect("lock"), hangs).expect("lock")
     }
 }
 
-impl BlockFile for Faulty {
-    fn load_at(&self, buffer: &mut [u8], at: u64) -> io::Result<()> {
-        if self.pass() == Mode::Unreadable {
+impl BlockFile for FaultyFile {
+    fn load_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        if self.wait_while_hung() == FaultMode::Unreadable {
             return Err(io::Error::other("unreadable"));
         }
-        assert!(buffer.as_ptr().align_offset(PAGE) == 0 && buffer.len().is_multiple_of(PAGE), "aligned");
+        assert!(buffer.as_ptr().align_offset(DIRECT_IO_ALIGN) == 0 && buffer.len().is_multiple_of(DIRECT_IO_ALIGN), "aligned");
         let pages = self.pages.lock().expect("lock");
-        let from = pages.get(at as usize..at as usize + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let from = pages.get(offset as usize..offset as usize + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         buffer.copy_from_slice(from);
         Ok(())
     }
 
-    fn store_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        if self.pass() == Mode::Full {
+    fn store_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        if self.wait_while_hung() == FaultMode::Full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        assert!(bytes.as_ptr().align_offset(PAGE) == 0 && bytes.len().is_multiple_of(PAGE), "aligned");
+        assert!(bytes.as_ptr().align_offset(DIRECT_IO_ALIGN) == 0 && bytes.len().is_multiple_of(DIRECT_IO_ALIGN), "aligned");
         let mut pages = self.pages.lock().expect("lock");
-        let end = at as usize + bytes.len();
+        let end = offset as usize + bytes.len();
         let len = pages.len().max(end);
         pages.resize(len, 0);
-        pages[at as usize..end].copy_from_slice(bytes);
+        pages[offset as usize..end].copy_from_slice(bytes);
         Ok(())
     }
 }
 
-fn faulty(folder: &Path) -> (Tiers, Arc<Faulty>) {
-    let file = Faulty::new();
-    let disk = DiskOptions { folder: folder.to_owned(), bytes: 64 * PLACE, file: Some(file.clone()) };
-    (open(&TierOptions { host_bytes: 0, disk: Some(disk) }), file)
+fn open_faulty(dir: &Path) -> (OffloadStore, Arc<FaultyFile>) {
+    let file = FaultyFile::new();
+    let disk = DiskOptions { dir: dir.to_owned(), bytes: 64 * SLOT_BYTES, file: Some(file.clone()) };
+    (open(&OffloadOptions { host_bytes: 0, disk: Some(disk) }), file)
 }
 
 #[test]
-fn xfr_10_a_disk_that_fails_to_read_is_a_miss() {
-    let folder = tempfile::tempdir().expect("folder");
-    let (tiers, file) = faulty(folder.path());
-    put(&tiers, 0, 3);
-    settle(&tiers);
-    file.set(Mode::Unreadable);
-    assert!(fetch(&tiers, 1, &chain(0, 3)).iter().all(Option::is_none));
-    settle(&tiers);
-    assert_eq!((tiers.stats().disk.unreadable, tiers.stats().disk.blocks), (3, 0));
+fn read_error_is_a_miss() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (store, file) = open_faulty(dir.path());
+    offload_chain(&store, 0, 3);
+    wait_idle(&store);
+    file.set(FaultMode::Unreadable);
+    assert!(fetch(&store, 1, &chain(0, 3)).iter().all(Option::is_none));
+    wait_idle(&store);
+    assert_eq!((store.stats().disk.read_errors, store.stats().disk.blocks), (3, 0));
 }
 
 #[test]
-fn a_full_disk_costs_cache_and_nothing_else() {
-    let folder = tempfile::tempdir().expect("folder");
-    let (tiers, file) = faulty(folder.path());
-    file.set(Mode::Full);
-    put(&tiers, 0, 1);
-    until("the write failed", || tiers.stats().disk.unwritten == 1);
-    assert!(!tiers.wants(block(50, 0).hash), "no write is tried for a while");
-    settle(&tiers);
-    assert_eq!((tiers.stats().disk.blocks, tiers.stats().disk.dropped), (0, 1));
-    assert_eq!(tiers.worth(&chain(0, 1)), None);
+fn full_disk_drops_blocks_and_backs_off() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (store, file) = open_faulty(dir.path());
+    file.set(FaultMode::Full);
+    offload_chain(&store, 0, 1);
+    wait_until("the write failed", || store.stats().disk.write_errors == 1);
+    assert!(!store.should_offload(block(50, 0).hash), "no write is tried for a while");
+    wait_idle(&store);
+    assert_eq!((store.stats().disk.blocks, store.stats().disk.dropped), (0, 1));
+    assert_eq!(store.plan_fetch(&chain(0, 1)), None);
 }
 
 #[test]
-fn xfr_13_a_disk_that_hangs_holds_nobody_up() {
-    let folder = tempfile::tempdir().expect("folder");
-    let (tiers, file) = faulty(folder.path());
-    put(&tiers, 0, 8);
-    settle(&tiers);
+fn hung_disk_does_not_block_callers() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (store, file) = open_faulty(dir.path());
+    offload_chain(&store, 0, 8);
+    wait_idle(&store);
     let hashes = chain(0, 8);
-    (0..5).for_each(|_| tiers.note(&hashes));
-    file.set(Mode::Hangs);
-    assert!(tiers.worth(&hashes).is_some());
-    tiers.fetch(Ticket(1), &hashes);
-    until("readers hang", || tiers.stats().reading == 8);
-    assert!(tiers.arrived(Duration::from_millis(1)).is_empty());
-    // The caller's deadline passes: what was not begun is given up at once, what hangs is nobody's.
-    tiers.forget(Ticket(1), true, &[]);
-    until("the queue is empty", || tiers.stats().reading <= 4);
-    // Writes queue up to their bound, and the rest is lost.
+    (0..5).for_each(|_| store.record_access(&hashes));
+    file.set(FaultMode::Hangs);
+    assert!(store.plan_fetch(&hashes).is_some());
+    store.fetch(FetchId(1), &hashes);
+    wait_until("readers hang", || store.stats().pending_reads == 8);
+    assert!(store.poll_results(Duration::from_millis(1)).is_empty());
+    // A timeout cancels the queued reads. Only those in flight remain.
+    store.finish_fetch(FetchId(1), true, &[]);
+    wait_until("the queue is empty", || store.stats().pending_reads <= 4);
+    // Writes beyond the queue limit are dropped.
     for from in 0..10_000 {
-        put(&tiers, 1_000 + from, 1);
-        if tiers.stats().disk.dropped > 0 {
+        offload_chain(&store, 1_000 + from, 1);
+        if store.stats().disk.dropped > 0 {
             break;
         }
     }
-    assert!(tiers.stats().disk.dropped > 0);
-    assert!(tiers.stats().leaving as usize <= LEAVING_BYTES / BYTES + 1);
-    // Long stuck: nobody is sent there.
-    until("the wait shows", || tiers.worth(&hashes).is_none());
-    until("it is counted as that", || tiers.worth(&hashes).is_none() && tiers.stats().stalled >= 8);
-    assert!(tiers.stats().disk_wait_ms > 1_000.0, "routers are told");
-    file.set(Mode::Works);
-    until("it goes on", || tiers.stats().reading == 0);
-    assert_eq!(tiers.stats().late, 1);
-    assert_whole(&fetch(&tiers, 2, &hashes[..1]), 0);
-    until("all is written", || tiers.stats().leaving == 0);
-    tiers.check().expect("whole");
-    file.set(Mode::Hangs);
-    tiers.fetch(Ticket(3), &hashes);
-    until("readers hang", || tiers.stats().reading > 0);
-    // Neither the end of the store nor its drop waits for the disk.
-    tiers.close(Duration::from_millis(50));
-    file.set(Mode::Works);
+    assert!(store.stats().disk.dropped > 0);
+    assert!(store.stats().pending_writes as usize <= MAX_WRITE_QUEUE_BYTES / BLOCK_BYTES + 1);
+    // The cost model stops choosing a stalled disk.
+    wait_until("fetches are no longer planned", || store.plan_fetch(&hashes).is_none());
+    wait_until("skipped blocks are counted as stalled", || store.plan_fetch(&hashes).is_none() && store.stats().skipped_stalled >= 8);
+    assert!(store.stats().disk_wait_ms > 1_000.0, "the stall is reported to routers");
+    file.set(FaultMode::Healthy);
+    wait_until("reads resume", || store.stats().pending_reads == 0);
+    assert_eq!(store.stats().timeouts, 1);
+    assert_intact(&fetch(&store, 2, &hashes[..1]), 0);
+    wait_until("pending writes complete", || store.stats().pending_writes == 0);
+    store.check_invariants().expect("invariants hold");
+    file.set(FaultMode::Hangs);
+    store.fetch(FetchId(3), &hashes);
+    wait_until("readers hang", || store.stats().pending_reads > 0);
+    // Closing and dropping the store must return despite the hung disk.
+    store.close(Duration::from_millis(50));
+    file.set(FaultMode::Healthy);
 }
 
 #[test]
-fn an_index_that_only_grows_is_written_anew() {
-    let folder = tempfile::tempdir().expect("folder");
-    let settings = options(folder.path(), 0, 2);
-    let tiers = open(&settings);
+fn index_log_is_compacted() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let settings = options(dir.path(), 0, 2);
+    let store = open(&settings);
     for round in 0..1_100 {
-        put(&tiers, round * 10, 2);
-        settle(&tiers);
+        offload_chain(&store, round * 10, 2);
+        wait_idle(&store);
     }
-    tiers.close(WITHIN);
-    let lines = fs::metadata(folder.path().join("index")).expect("index").len() / 64;
-    assert!(lines < 4_200, "{lines} lines for 2 blocks");
+    store.close(TIMEOUT);
+    let records = fs::metadata(dir.path().join("index")).expect("index").len() / 64;
+    assert!(records < 4_200, "{records} records for 2 blocks");
     assert_eq!(open(&settings).stats().disk.blocks, 2);
 }

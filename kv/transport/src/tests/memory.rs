@@ -24,11 +24,11 @@ fn concurrent_reads_and_writes_never_tear() {
             for value in 1..=3 {
                 scope.spawn(move || {
                     let source = vec![value; len];
-                    let mut seen = vec![0; len];
+                    let mut buffer = vec![0; len];
                     for _ in 0..rounds {
                         region.write(0, &source).unwrap();
-                        region.read(0, &mut seen).unwrap();
-                        assert!(seen[1..] == seen[..len - 1], "torn read of {len} bytes");
+                        region.read(0, &mut buffer).unwrap();
+                        assert!(buffer[1..] == buffer[..len - 1], "torn read of {len} bytes");
                     }
                 });
             }
@@ -52,7 +52,7 @@ fn guard_lends_only_locked_and_disjoint_ranges() {
 }
 
 fn ranges() -> impl Strategy<Value = Vec<Range<u64>>> {
-    prop::collection::vec((0_u64..56, 0_u64..8).prop_map(|(at, len)| at..at + len), 0..4)
+    prop::collection::vec((0_u64..56, 0_u64..8).prop_map(|(offset, len)| offset..offset + len), 0..4)
 }
 
 proptest! {

@@ -1,4 +1,4 @@
-//! Every transport through one suite: with a peer in this process for `mem`, in another one for the rest.
+//! Conformance suite for all transports. The peer is a child process, except for `mem`.
 
 mod grants;
 mod memory;
@@ -16,30 +16,30 @@ use rustix::process::Signal;
 use peer_process::Peer;
 use peer_process::REGION_BYTES;
 use peer_process::SPARSE_BYTES;
-use peer_process::Way;
+use peer_process::TransportCase;
 use peer_process::fabric;
 use peer_process::fabric_for;
 use peer_process::pattern;
 use peer_process::token;
 use super::*;
 
-const PAGE: usize = 16 << 10;
-const PAGES: usize = REGION_BYTES / PAGE;
-const LONG: u64 = 600_000;
+const PAGE_BYTES: usize = 16 << 10;
+const NUM_PAGES: usize = REGION_BYTES / PAGE_BYTES;
+const LONG_LEASE_MS: u64 = 600_000;
 
-/// Page `i` of the batch goes to place `i` here and is at a scattered place there.
-fn scattered(count: usize) -> Vec<Page> {
-    let place = |i: usize| ((i * 181 + 7) % PAGES * PAGE) as u64;
-    (0..count).map(|i| Page { local: (i * PAGE) as u64, remote: place(i), len: PAGE as u32 }).collect()
+/// Pages that are sequential locally and scattered remotely.
+fn scattered_pages(count: usize) -> Vec<Page> {
+    let remote_offset = |i: usize| ((i * 181 + 7) % NUM_PAGES * PAGE_BYTES) as u64;
+    (0..count).map(|i| Page { local: (i * PAGE_BYTES) as u64, remote: remote_offset(i), len: PAGE_BYTES as u32 }).collect()
 }
 
-fn sums(bytes: &[u8], pages: &[Page], offset: impl Fn(&Page) -> u64) -> Vec<u64> {
-    let at = |page: &Page| offset(page) as usize..offset(page) as usize + page.len as usize;
-    pages.iter().map(|page| page_sum(&bytes[at(page)])).collect()
+fn page_checksums(bytes: &[u8], pages: &[Page], offset: impl Fn(&Page) -> u64) -> Vec<u64> {
+    let range = |page: &Page| offset(page) as usize..offset(page) as usize + page.len as usize;
+    pages.iter().map(|page| page_checksum(&bytes[range(page)])).collect()
 }
 
-/// A batch that takes long enough to be disturbed: one source page copied to 4,000 destinations.
-fn endless(local: &Region, descriptor: &Descriptor, direction: Direction, grant: GrantToken) -> Batch {
+/// A batch that runs long enough to be interrupted: one source page copied to 4,000 destinations.
+fn long_batch(local: &Region, descriptor: &RegionDescriptor, direction: Direction, grant: GrantToken) -> Batch {
     let len = 1 << 20;
     let page = |index: u64| {
         let destination = REGION_BYTES as u64 + index * u64::from(len);
@@ -49,315 +49,311 @@ fn endless(local: &Region, descriptor: &Descriptor, direction: Direction, grant:
         }
     };
     Batch::new(direction, local, descriptor.region, (0..4_000).map(page).collect(), grant)
-        .within(Duration::from_secs(60))
+        .with_timeout(Duration::from_secs(60))
 }
 
-struct Bench {
-    way: Way,
+struct Fixture {
+    case: TransportCase,
     fabric: Fabric,
     peer: Peer,
     session: Session,
     local: Region,
 }
 
-impl Bench {
-    fn new(way: Way) -> Self {
-        let fabric = fabric_for(1, way);
-        let peer = Peer::start(way);
-        let session = fabric.connect(&peer.descriptor, way.kind).expect("a session");
+impl Fixture {
+    fn new(case: TransportCase) -> Self {
+        let fabric = fabric_for(1, case);
+        let peer = Peer::start(case);
+        let session = fabric.connect(&peer.descriptor, case.kind).expect("a session");
         let local = Region::shared("local", SPARSE_BYTES).expect("memory");
-        Self { way, fabric, peer, session, local }
+        Self { case, fabric, peer, session, local }
     }
 
     fn batch(&self, direction: Direction, pages: Vec<Page>, grant: u8) -> Batch {
         let batch = Batch::new(direction, &self.local, self.peer.descriptor.region, pages, token(grant));
-        batch.within(Duration::from_secs(20))
+        batch.with_timeout(Duration::from_secs(20))
     }
 
-    /// What a healthy session does.
-    fn pulls(&mut self) {
-        let pages = scattered(40);
-        let there = pattern(7, REGION_BYTES);
-        let want = Checksums::Pages(sums(&there, &pages, |page| page.remote));
-        let outcome = self.session.post(self.batch(Direction::Pull, pages, 1).with_checksums(want)).wait();
-        assert_eq!(outcome.map(|done| done.bytes), Ok(40 * PAGE as u64));
+    fn assert_pull_succeeds(&mut self) {
+        let pages = scattered_pages(40);
+        let remote_data = pattern(7, REGION_BYTES);
+        let expected = Checksums::Pages(page_checksums(&remote_data, &pages, |page| page.remote));
+        let outcome = self.session.submit(self.batch(Direction::Pull, pages, 1).with_checksums(expected)).wait();
+        assert_eq!(outcome.map(|stats| stats.bytes), Ok(40 * PAGE_BYTES as u64));
     }
 }
 
-fn round_trip(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("push", 2, 0..SPARSE_BYTES, LONG);
-    let there = pattern(7, REGION_BYTES);
-    let pages = scattered(PAGES);
-    let promised =
-        Checksums::Groups { pages: 30, sums: sums(&there, &pages, |page| page.remote).chunks(30).map(fold).collect() };
-    let outcome = bench.session.post(bench.batch(Direction::Pull, pages.clone(), 1).with_checksums(promised)).wait();
-    assert_eq!(outcome.map(|done| done.bytes), Ok(REGION_BYTES as u64));
-    let mut here = vec![0; REGION_BYTES];
-    bench.local.read(0, &mut here).expect("in bounds");
+fn check_round_trip(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    let remote_data = pattern(7, REGION_BYTES);
+    let pages = scattered_pages(NUM_PAGES);
+    let expected =
+        Checksums::Groups { pages: 30, checksums: page_checksums(&remote_data, &pages, |page| page.remote).chunks(30).map(combine_checksums).collect() };
+    let outcome = fixture.session.submit(fixture.batch(Direction::Pull, pages.clone(), 1).with_checksums(expected)).wait();
+    assert_eq!(outcome.map(|stats| stats.bytes), Ok(REGION_BYTES as u64));
+    let mut local_data = vec![0; REGION_BYTES];
+    fixture.local.read(0, &mut local_data).expect("in bounds");
     assert!(pages.iter().all(|page| {
-        let (at, from) = (page.local as usize, page.remote as usize);
-        here[at..at + PAGE] == there[from..from + PAGE]
+        let (local_offset, remote_offset) = (page.local as usize, page.remote as usize);
+        local_data[local_offset..local_offset + PAGE_BYTES] == remote_data[remote_offset..remote_offset + PAGE_BYTES]
     }));
-    assert!(bench.session.bandwidth().is_some_and(|bytes| bytes > 1e6));
+    assert!(fixture.session.bandwidth().is_some_and(|bytes| bytes > 1e6));
 
     // Odd offsets and lengths, and one page that is larger than a segment.
-    let new = pattern(8, REGION_BYTES);
-    bench.local.write(0, &new).expect("in bounds");
+    let new_data = pattern(8, REGION_BYTES);
+    fixture.local.write(0, &new_data).expect("in bounds");
     let pages = vec![
         Page { local: 3, remote: 5, len: 1 },
         Page { local: 100, remote: 1_001, len: 777 },
         Page { local: 5_000, remote: 5_000, len: 3_000_001 },
         Page { local: 4_000_000, remote: 4_000_000, len: 250 },
     ];
-    let promised = Checksums::Pages(sums(&new, &pages, |page| page.local));
-    let outcome = bench.session.post(bench.batch(Direction::Push, pages.clone(), 2).with_checksums(promised)).wait();
-    assert_eq!(outcome.map(|done| done.bytes), Ok(3_001_029));
+    let expected = Checksums::Pages(page_checksums(&new_data, &pages, |page| page.local));
+    let outcome = fixture.session.submit(fixture.batch(Direction::Push, pages.clone(), 2).with_checksums(expected)).wait();
+    assert_eq!(outcome.map(|stats| stats.bytes), Ok(3_001_029));
     for page in pages {
-        let sum = bench.peer.order(&format!("sum {} {}", page.remote, page.len));
-        let at = page.local as usize;
-        assert_eq!(sum, page_sum(&new[at..at + page.len as usize]).to_string());
+        let checksum = fixture.peer.call(&format!("sum {} {}", page.remote, page.len));
+        let local_offset = page.local as usize;
+        assert_eq!(checksum, page_checksum(&new_data[local_offset..local_offset + page.len as usize]).to_string());
     }
-    bench.peer.unused(&[1, 2]);
-    assert_eq!(bench.fabric.kinds().iter().filter(|have| **have == way.kind).count(), 1);
+    fixture.peer.wait_until_released(&[1, 2]);
+    assert_eq!(fixture.fabric.kinds().iter().filter(|kind| **kind == case.kind).count(), 1);
 }
 
-fn refusals(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("pull", 3, PAGE..4 * PAGE, LONG);
-    bench.peer.grant("pull", 4, 0..REGION_BYTES, 0);
+fn check_rejections(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant("pull", 3, PAGE_BYTES..4 * PAGE_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant("pull", 4, 0..REGION_BYTES, 0);
     let page = |remote: u64, len: u32| Page { local: 0, remote, len };
-    let whole = PAGE as u32;
+    let page_len = PAGE_BYTES as u32;
     let cases = [
         (
             3,
             Direction::Pull,
-            vec![page(PAGE as u64, whole), Page { local: PAGE as u64, ..page(PAGE as u64 - 1, whole) }],
-            Refusal::NotGranted { page: 1 },
+            vec![page(PAGE_BYTES as u64, page_len), Page { local: PAGE_BYTES as u64, ..page(PAGE_BYTES as u64 - 1, page_len) }],
+            PeerRejection::NotGranted { page: 1 },
         ),
-        (3, Direction::Pull, vec![page(3 * PAGE as u64, whole + 1)], Refusal::NotGranted { page: 0 }),
-        (1, Direction::Pull, vec![page(REGION_BYTES as u64, 1)], Refusal::NotGranted { page: 0 }),
-        (1, Direction::Pull, vec![page(u64::MAX - 3, 8)], Refusal::NotGranted { page: 0 }),
-        (4, Direction::Pull, vec![page(0, 1)], Refusal::Expired),
-        (1, Direction::Push, vec![page(0, 1)], Refusal::WrongDirection),
-        (9, Direction::Pull, vec![page(0, 1)], Refusal::UnknownGrant),
+        (3, Direction::Pull, vec![page(3 * PAGE_BYTES as u64, page_len + 1)], PeerRejection::NotGranted { page: 0 }),
+        (1, Direction::Pull, vec![page(REGION_BYTES as u64, 1)], PeerRejection::NotGranted { page: 0 }),
+        (1, Direction::Pull, vec![page(u64::MAX - 3, 8)], PeerRejection::NotGranted { page: 0 }),
+        (4, Direction::Pull, vec![page(0, 1)], PeerRejection::Expired),
+        (1, Direction::Push, vec![page(0, 1)], PeerRejection::WrongDirection),
+        (9, Direction::Pull, vec![page(0, 1)], PeerRejection::UnknownGrant),
     ];
-    for (grant, direction, pages, refusal) in cases {
-        let outcome = bench.session.post(bench.batch(direction, pages, grant)).wait();
-        assert_eq!(outcome, Err(TransferError::Refused(refusal)), "{refusal}");
-        bench.pulls();
+    for (grant, direction, pages, reason) in cases {
+        let outcome = fixture.session.submit(fixture.batch(direction, pages, grant)).wait();
+        assert_eq!(outcome, Err(TransferError::Rejected(reason)), "{reason}");
+        fixture.assert_pull_succeeds();
     }
     let outside = vec![page(0, 1), Page { local: SPARSE_BYTES as u64, remote: 0, len: 1 }];
-    let outcome = bench.session.post(bench.batch(Direction::Pull, outside, 1)).wait();
+    let outcome = fixture.session.submit(fixture.batch(Direction::Pull, outside, 1)).wait();
     assert_eq!(outcome, Err(TransferError::OutOfBounds { page: 1 }));
-    bench.peer.unused(&[3]);
-    assert_eq!(bench.peer.order("revoke 3"), "0");
-    let outcome = bench.session.post(bench.batch(Direction::Pull, vec![page(PAGE as u64, 1)], 3)).wait();
-    assert_eq!(outcome, Err(TransferError::Refused(Refusal::UnknownGrant)));
+    fixture.peer.wait_until_released(&[3]);
+    assert_eq!(fixture.peer.call("revoke 3"), "0");
+    let outcome = fixture.session.submit(fixture.batch(Direction::Pull, vec![page(PAGE_BYTES as u64, 1)], 3)).wait();
+    assert_eq!(outcome, Err(TransferError::Rejected(PeerRejection::UnknownGrant)));
 }
 
-fn flipped(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("push", 2, 0..SPARSE_BYTES, LONG);
-    let pages = scattered(100);
-    let there = pattern(7, REGION_BYTES);
-    let mut wrong = sums(&there, &pages, |page| page.remote);
-    wrong[61] ^= 1 << 40;
-    let groups = Checksums::Groups { pages: 30, sums: wrong.chunks(30).map(fold).collect() };
-    for (promised, page) in [(Checksums::Pages(wrong), 61), (groups, 60)] {
-        let transfer = bench.session.post(bench.batch(Direction::Pull, pages.clone(), 1).with_checksums(promised));
+fn check_checksum_mismatch(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    let pages = scattered_pages(100);
+    let remote_data = pattern(7, REGION_BYTES);
+    let mut corrupted = page_checksums(&remote_data, &pages, |page| page.remote);
+    corrupted[61] ^= 1 << 40;
+    let groups = Checksums::Groups { pages: 30, checksums: corrupted.chunks(30).map(combine_checksums).collect() };
+    for (expected, page) in [(Checksums::Pages(corrupted), 61), (groups, 60)] {
+        let transfer = fixture.session.submit(fixture.batch(Direction::Pull, pages.clone(), 1).with_checksums(expected));
         assert_eq!(transfer.wait(), Err(TransferError::Checksum { page }));
-        bench.pulls();
+        fixture.assert_pull_succeeds();
     }
-    let mut promised = sums(&vec![0; REGION_BYTES], &pages, |page| page.local);
-    bench.local.write(0, &vec![0; REGION_BYTES]).expect("in bounds");
-    promised[3] ^= 1;
-    let batch = bench.batch(Direction::Push, pages, 2).with_checksums(Checksums::Pages(promised));
-    assert_eq!(bench.session.post(batch).wait(), Err(TransferError::Checksum { page: 3 }));
-    bench.peer.unused(&[1, 2]);
+    let mut expected = page_checksums(&vec![0; REGION_BYTES], &pages, |page| page.local);
+    fixture.local.write(0, &vec![0; REGION_BYTES]).expect("in bounds");
+    expected[3] ^= 1;
+    let batch = fixture.batch(Direction::Push, pages, 2).with_checksums(Checksums::Pages(expected));
+    assert_eq!(fixture.session.submit(batch).wait(), Err(TransferError::Checksum { page: 3 }));
+    fixture.peer.wait_until_released(&[1, 2]);
 }
 
-/// Waits until the transfer runs.
-fn running(transfer: &Transfer) {
-    let give_up = Instant::now() + Duration::from_secs(20);
+fn wait_until_started(transfer: &Transfer) {
+    let deadline = Instant::now() + Duration::from_secs(20);
     while transfer.pages_done() == 0 && transfer.outcome().is_none() {
-        assert!(Instant::now() < give_up, "nothing moves");
+        assert!(Instant::now() < deadline, "transfer made no progress");
         std::thread::yield_now();
     }
 }
 
-fn killed(way: Way, direction: Direction) {
-    let mut bench = Bench::new(way);
-    let (word, grant) = if direction == Direction::Pull { ("pull", 1) } else { ("push", 2) };
-    bench.peer.grant(word, grant, 0..SPARSE_BYTES, LONG);
-    let transfer = bench.session.post(endless(&bench.local, &bench.peer.descriptor, direction, token(grant)));
+fn check_peer_crash(case: TransportCase, direction: Direction) {
+    let mut fixture = Fixture::new(case);
+    let (command, grant) = if direction == Direction::Pull { ("pull", 1) } else { ("push", 2) };
+    fixture.peer.grant(command, grant, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    let transfer = fixture.session.submit(long_batch(&fixture.local, &fixture.peer.descriptor, direction, token(grant)));
     if direction == Direction::Pull {
-        running(&transfer);
+        wait_until_started(&transfer);
     } else {
-        while bench.peer.order(&format!("uses {grant}")) == "0" {}
+        while fixture.peer.call(&format!("uses {grant}")) == "0" {}
     }
-    bench.peer.signal(Signal::KILL);
-    assert_eq!(transfer.wait(), Err(TransferError::PeerGone));
-    let after = bench.session.post(bench.batch(Direction::Pull, scattered(1), 1)).wait();
-    assert!(matches!(after, Err(TransferError::PeerGone | TransferError::Unreachable(_))), "{after:?}");
-    // A peer that comes back has another host id, another region and other grants.
-    bench.peer = Peer::start(bench.way);
-    bench.session = bench.fabric.connect(&bench.peer.descriptor, way.kind).expect("a session");
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.pulls();
+    fixture.peer.signal(Signal::KILL);
+    assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
+    let next_result = fixture.session.submit(fixture.batch(Direction::Pull, scattered_pages(1), 1)).wait();
+    assert!(matches!(next_result, Err(TransferError::PeerDisconnected | TransferError::Unreachable(_))), "{next_result:?}");
+    // A restarted peer has a new host ID, region and grants.
+    fixture.peer = Peer::start(fixture.case);
+    fixture.session = fixture.fabric.connect(&fixture.peer.descriptor, case.kind).expect("a session");
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.assert_pull_succeeds();
 }
 
-/// The other side of it: whoever takes may die in the middle, and the owner serves on.
-fn outlasted(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
+fn check_consumer_crash(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
     for _ in 0..3 {
-        peer_process::kill_a_taker(way, &bench.peer.descriptor);
-        bench.pulls();
+        peer_process::kill_consumer_mid_transfer(case, &fixture.peer.descriptor);
+        fixture.assert_pull_succeeds();
     }
-    bench.peer.unused(&[1]);
+    fixture.peer.wait_until_released(&[1]);
 }
 
-fn frozen(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.pulls();
-    bench.peer.freeze();
-    let batch = bench.batch(Direction::Pull, scattered(PAGES), 1).within(Duration::from_millis(200));
-    assert_eq!(bench.session.post(batch).wait(), Err(TransferError::Timeout));
-    bench.peer.signal(Signal::CONT);
-    bench.pulls();
+fn check_frozen_peer(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.assert_pull_succeeds();
+    fixture.peer.freeze();
+    let batch = fixture.batch(Direction::Pull, scattered_pages(NUM_PAGES), 1).with_timeout(Duration::from_millis(200));
+    assert_eq!(fixture.session.submit(batch).wait(), Err(TransferError::Timeout));
+    fixture.peer.signal(Signal::CONT);
+    fixture.assert_pull_succeeds();
 }
 
-fn cancelled(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("push", 2, 0..SPARSE_BYTES, LONG);
+fn check_cancellation(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
     for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
-        bench.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
-        let held = Arc::new(());
-        let batch = endless(&bench.local, &bench.peer.descriptor, direction, token(grant)).holding(Arc::clone(&held));
-        let transfer = bench.session.post(batch);
+        fixture.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
+        let guard = Arc::new(());
+        let batch = long_batch(&fixture.local, &fixture.peer.descriptor, direction, token(grant)).with_guard(Arc::clone(&guard));
+        let transfer = fixture.session.submit(batch);
         if direction == Direction::Pull {
-            running(&transfer);
+            wait_until_started(&transfer);
         }
         transfer.cancel();
         assert_eq!(transfer.wait(), Err(TransferError::Cancelled));
-        assert_eq!(Arc::strong_count(&held), 1, "the pages are quiet, so the hold is gone");
-        bench.peer.grant("pull", 100 + grant, 0..PAGE, LONG);
-        bench.pulls();
+        assert_eq!(Arc::strong_count(&guard), 1, "the guard must be released when the transfer ends");
+        fixture.peer.grant("pull", 100 + grant, 0..PAGE_BYTES, LONG_LEASE_MS);
+        fixture.assert_pull_succeeds();
     }
-    // Dropping is cancelling; the hold says when the pages are quiet.
-    struct Count(Arc<AtomicUsize>);
-    impl Drop for Count {
+    // Dropping a transfer cancels it and releases its guard.
+    struct DropCounter(Arc<AtomicUsize>);
+    impl Drop for DropCounter {
         fn drop(&mut self) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
-    let quiet = Arc::new(AtomicUsize::new(0));
-    let batch = endless(&bench.local, &bench.peer.descriptor, Direction::Pull, token(1));
-    drop(bench.session.post(batch.holding(Count(Arc::clone(&quiet)))));
-    bench.pulls();
-    assert_eq!(quiet.load(Ordering::SeqCst), 1);
-    bench.peer.unused(&[1, 2]);
+    let drops = Arc::new(AtomicUsize::new(0));
+    let batch = long_batch(&fixture.local, &fixture.peer.descriptor, Direction::Pull, token(1));
+    drop(fixture.session.submit(batch.with_guard(DropCounter(Arc::clone(&drops)))));
+    fixture.assert_pull_succeeds();
+    assert_eq!(drops.load(Ordering::SeqCst), 1);
+    fixture.peer.wait_until_released(&[1, 2]);
 }
 
-/// XFR-03: a lease that ends while the transfer runs.
-fn outlived(way: Way, direction: Direction) {
-    let mut bench = Bench::new(way);
-    let word = if direction == Direction::Pull { "pull" } else { "push" };
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant(word, 5, 0..SPARSE_BYTES, 150);
-    bench.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
+fn check_lease_expiry(case: TransportCase, direction: Direction) {
+    let mut fixture = Fixture::new(case);
+    let command = if direction == Direction::Pull { "pull" } else { "push" };
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(command, 5, 0..SPARSE_BYTES, 150);
+    fixture.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
     // Faulting in 4 GB takes much longer than the lease.
-    let transfer = bench.session.post(endless(&bench.local, &bench.peer.descriptor, direction, token(5)));
-    assert_eq!(transfer.wait(), Err(TransferError::Refused(Refusal::Expired)));
-    bench.pulls();
+    let transfer = fixture.session.submit(long_batch(&fixture.local, &fixture.peer.descriptor, direction, token(5)));
+    assert_eq!(transfer.wait(), Err(TransferError::Rejected(PeerRejection::Expired)));
+    fixture.assert_pull_succeeds();
 }
 
-fn overlapping(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("push", 2, 0..REGION_BYTES, LONG);
+fn check_overlapping_pages(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant("push", 2, 0..REGION_BYTES, LONG_LEASE_MS);
     let pages = vec![Page { local: 99, remote: 99, len: 100 }, Page { local: 0, remote: 0, len: 100 }];
     for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
-        let outcome = bench.session.post(bench.batch(direction, pages.clone(), grant)).wait();
+        let outcome = fixture.session.submit(fixture.batch(direction, pages.clone(), grant)).wait();
         assert_eq!(outcome, Err(TransferError::overlap()));
-        bench.pulls();
+        fixture.assert_pull_succeeds();
     }
 }
 
-fn locked(way: Way) {
-    let mut bench = Bench::new(way);
-    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    let range = 0..PAGE as u64;
-    let guard = bench.local.lock(vec![range.clone()], Vec::new()).unwrap();
-    let batch = bench.batch(Direction::Pull, scattered(1), 1).within(Duration::from_millis(200));
-    assert_eq!(bench.session.post(batch).wait(), Err(TransferError::Timeout));
+fn check_locked_pages(case: TransportCase) {
+    let mut fixture = Fixture::new(case);
+    fixture.peer.grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    let range = 0..PAGE_BYTES as u64;
+    let guard = fixture.local.lock(vec![range.clone()], Vec::new()).unwrap();
+    let batch = fixture.batch(Direction::Pull, scattered_pages(1), 1).with_timeout(Duration::from_millis(200));
+    assert_eq!(fixture.session.submit(batch).wait(), Err(TransferError::Timeout));
     assert!(guard.bytes(&range).unwrap().iter().all(|byte| *byte == 0));
     drop(guard);
-    bench.pulls();
+    fixture.assert_pull_succeeds();
 }
 
 macro_rules! suite {
     ($($name:ident = $kind:ident, $one_sided:literal);*) => {$(
         mod $name {
             use super::*;
-            const WAY: Way = Way { kind: TransportKind::$kind, lanes: None, one_sided: $one_sided };
+            const CASE: TransportCase = TransportCase { kind: TransportKind::$kind, ucx_transports: None, one_sided: $one_sided };
 
             #[test]
-            fn pages_go_both_ways() {
-                round_trip(WAY);
+            fn pull_and_push_round_trip() {
+                check_round_trip(CASE);
             }
 
             #[test]
-            fn what_was_not_granted_is_refused() {
-                refusals(WAY);
+            fn unauthorized_access_is_rejected() {
+                check_rejections(CASE);
             }
 
             #[test]
             fn overlapping_destination_pages_are_rejected() {
-                overlapping(WAY);
+                check_overlapping_pages(CASE);
             }
 
             #[test]
             fn pull_does_not_write_borrowed_pages() {
-                locked(WAY);
+                check_locked_pages(CASE);
             }
 
             #[test]
-            fn a_flipped_bit_is_seen() {
-                flipped(WAY);
+            fn checksum_mismatch_is_detected() {
+                check_checksum_mismatch(CASE);
             }
 
             #[test]
-            fn xfr_02_a_peer_killed_on_the_way_is_gone_and_its_successor_serves() {
-                killed(WAY, Direction::Pull);
-                killed(WAY, Direction::Push);
+            fn peer_crash_fails_transfer_and_restart_recovers() {
+                check_peer_crash(CASE, Direction::Pull);
+                check_peer_crash(CASE, Direction::Push);
             }
 
             #[test]
-            fn xfr_02_a_taker_killed_on_the_way_leaves_its_owner_serving() {
-                outlasted(WAY);
+            fn producer_survives_consumer_crash() {
+                check_consumer_crash(CASE);
             }
 
             #[test]
-            fn xfr_15_a_frozen_peer_is_a_timeout_and_no_success() {
-                frozen(WAY);
+            fn frozen_peer_times_out() {
+                check_frozen_peer(CASE);
             }
 
             #[test]
-            fn xfr_15_a_cancelled_transfer_is_no_success_and_leaves_the_session_whole() {
-                cancelled(WAY);
+            fn session_is_usable_after_cancellation() {
+                check_cancellation(CASE);
             }
 
             #[test]
-            fn xfr_03_a_transfer_that_outlives_its_lease_is_expired() {
-                outlived(WAY, Direction::Pull);
-                outlived(WAY, Direction::Push);
+            fn lease_expiry_fails_running_transfer() {
+                check_lease_expiry(CASE, Direction::Pull);
+                check_lease_expiry(CASE, Direction::Push);
             }
         }
     )*};
@@ -365,106 +361,106 @@ macro_rules! suite {
 
 suite!(tcp = Tcp, false; shm = Shm, false; ucx = Ucx, false; ucx_one_sided = Ucx, true);
 
-/// Lanes over TCP are off (a peer's reset ends UCX's process), but between healthy peers they work.
+/// UCX over TCP is off by default because a peer reset aborts the process, but works between
+/// healthy peers.
 #[test]
-fn ucx_over_tcp_moves_pages_both_ways() {
+fn ucx_over_tcp_round_trips() {
     for one_sided in [false, true] {
-        round_trip(Way { kind: TransportKind::Ucx, lanes: Some("tcp"), one_sided });
+        check_round_trip(TransportCase { kind: TransportKind::Ucx, ucx_transports: Some("tcp"), one_sided });
     }
 }
 
-/// Two hosts of this process.
-fn pair() -> (Fabric, Fabric, Region, Descriptor) {
-    let (ours, theirs) = (fabric(31), fabric(32));
+fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
+    let (client, server) = (fabric(31), fabric(32));
     let remote = Region::private(REGION_BYTES).expect("memory");
     remote.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
-    let id = theirs.register(&remote).expect("registered");
-    let expires = Instant::now() + Duration::from_millis(LONG);
+    let id = server.register(&remote).expect("registered");
+    let expires = Instant::now() + Duration::from_millis(LONG_LEASE_MS);
     for (direction, number) in [(Direction::Pull, 1), (Direction::Push, 2)] {
         let ranges = std::iter::once(0..REGION_BYTES as u64).collect();
-        theirs.grants().issue(Grant { token: token(number), direction, region: id, ranges, expires }).expect("issued");
+        server.grants().issue(Grant { token: token(number), direction, region: id, ranges, expires }).expect("issued");
     }
-    let descriptor = theirs.describe(id, 9).expect("described");
-    (ours, theirs, remote, descriptor)
+    let descriptor = server.describe(id, 9).expect("described");
+    (client, server, remote, descriptor)
 }
 
 #[test]
-fn mem_moves_pages_within_a_process_and_sees_the_owner_end() {
-    let (ours, theirs, remote, descriptor) = pair();
-    let session = ours.choose(&descriptor).expect("a session");
+fn mem_round_trips_and_detects_peer_shutdown() {
+    let (client, server, remote, descriptor) = in_process_pair();
+    let session = client.connect_fastest(&descriptor).expect("a session");
     assert_eq!(session.kind(), TransportKind::Mem);
     let local = Region::shared("local", SPARSE_BYTES).expect("memory");
-    let pages = scattered(PAGES);
-    let promised = Checksums::Pages(sums(&pattern(7, REGION_BYTES), &pages, |page| page.remote));
+    let pages = scattered_pages(NUM_PAGES);
+    let expected = Checksums::Pages(page_checksums(&pattern(7, REGION_BYTES), &pages, |page| page.remote));
     let batch = Batch::new(Direction::Pull, &local, descriptor.region, pages.clone(), token(1));
-    assert!(session.post(batch.with_checksums(promised.clone())).wait().is_ok());
-    let back: Vec<Page> = pages.iter().map(|page| Page { remote: page.local, ..*page }).collect();
-    let batch = Batch::new(Direction::Push, &local, descriptor.region, back, token(2));
-    assert!(session.post(batch.with_checksums(promised)).wait().is_ok());
+    assert!(session.submit(batch.with_checksums(expected.clone())).wait().is_ok());
+    let push_pages: Vec<Page> = pages.iter().map(|page| Page { remote: page.local, ..*page }).collect();
+    let batch = Batch::new(Direction::Push, &local, descriptor.region, push_pages, token(2));
+    assert!(session.submit(batch.with_checksums(expected)).wait().is_ok());
     let (mut a, mut b) = (vec![0; REGION_BYTES], vec![0; REGION_BYTES]);
     assert!(local.read(0, &mut a).is_some() && remote.read(0, &mut b).is_some());
     assert!(a == b);
-    let refused = session.post(Batch::new(Direction::Push, &local, descriptor.region, pages.clone(), token(1))).wait();
-    assert_eq!(refused, Err(TransferError::Refused(Refusal::WrongDirection)));
-    let transfer = session.post(endless(&local, &descriptor, Direction::Pull, token(1)));
-    running(&transfer);
-    drop(theirs);
-    assert_eq!(transfer.wait(), Err(TransferError::PeerGone));
-    let after = session.post(Batch::new(Direction::Pull, &local, descriptor.region, pages, token(1))).wait();
-    assert_eq!(after, Err(TransferError::PeerGone));
+    let rejected = session.submit(Batch::new(Direction::Push, &local, descriptor.region, pages.clone(), token(1))).wait();
+    assert_eq!(rejected, Err(TransferError::Rejected(PeerRejection::WrongDirection)));
+    let transfer = session.submit(long_batch(&local, &descriptor, Direction::Pull, token(1)));
+    wait_until_started(&transfer);
+    drop(server);
+    assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
+    let next_result = session.submit(Batch::new(Direction::Pull, &local, descriptor.region, pages, token(1))).wait();
+    assert_eq!(next_result, Err(TransferError::PeerDisconnected));
 }
 
 #[test]
 fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
     use std::io::Read;
     use std::io::Write;
-    let (_ours, theirs, remote, descriptor) = pair();
-    let batch = endless(&remote, &descriptor, Direction::Pull, token(1));
-    let mut socket = std::net::TcpStream::connect(descriptor.socket(TransportKind::Tcp).unwrap()).unwrap();
-    socket.write_all(&super::tcp::request(crate::protocol::Op::Pull, &batch, None).encode()).unwrap();
+    let (_client, server, remote, descriptor) = in_process_pair();
+    let batch = long_batch(&remote, &descriptor, Direction::Pull, token(1));
+    let mut socket = std::net::TcpStream::connect(descriptor.socket_addr(TransportKind::Tcp).unwrap()).unwrap();
+    socket.write_all(&super::tcp::build_request(crate::protocol::Op::Pull, &batch, None).encode()).unwrap();
     socket.read_exact(&mut [0; 1024]).unwrap();
     for _ in 0..1_000 {
-        remote.write(0, &[1; PAGE]).expect("the source is not locked");
+        remote.write(0, &[1; PAGE_BYTES]).expect("the source is not locked");
     }
-    assert_eq!(theirs.grants().in_flight(token(1)), 1);
+    assert_eq!(server.grants().in_flight(token(1)), 1);
 }
 
 #[test]
-fn a_private_region_is_offered_without_shm_and_a_shared_one_with_it() {
-    let (_ours, theirs, _, descriptor) = pair();
+fn shm_is_offered_only_for_shared_regions() {
+    let (_client, server, _, descriptor) = in_process_pair();
     assert_eq!(descriptor.address(TransportKind::Shm), None);
-    let shared = theirs.register(&Region::shared("s", 4096).expect("memory")).expect("registered");
-    let shared = theirs.describe(shared, 0).expect("described");
+    let shared = server.register(&Region::shared("s", 4096).expect("memory")).expect("registered");
+    let shared = server.describe(shared, 0).expect("described");
     assert!(shared.address(TransportKind::Shm).is_some());
     let text = serde_json::to_string(&shared).expect("json");
-    assert_eq!(serde_json::from_str::<Descriptor>(&text).expect("back"), shared);
-    assert!(!format!("{shared:?}").contains("255, 255"), "a token is never shown");
+    assert_eq!(serde_json::from_str::<RegionDescriptor>(&text).expect("valid descriptor"), shared);
+    assert!(!format!("{shared:?}").contains("255, 255"), "debug output must redact tokens");
 }
 
 #[test]
-fn the_best_way_is_chosen_and_another_machine_gets_tcp() {
-    let (fabric, peer) = (fabric(41), Peer::start(Way { kind: TransportKind::Shm, lanes: None, one_sided: false }));
-    let near = fabric.choose(&peer.descriptor).expect("a session");
-    assert_eq!(near.kind(), TransportKind::Shm);
-    assert!(near.bandwidth().is_some(), "the probe measured it");
-    let machine = "another boot".to_owned();
-    let far = Descriptor { machine, ..peer.descriptor.clone() };
-    let far =
-        Descriptor { offers: far.offers.iter().filter(|o| o.kind != TransportKind::Ucx).cloned().collect(), ..far };
-    assert_eq!(fabric.choose(&far).expect("a session").kind(), TransportKind::Tcp);
-    let other = Descriptor { version: VERSION + 1, ..peer.descriptor.clone() };
-    let refused = fabric.choose(&other).expect_err("another version");
-    assert_eq!(refused, TransferError::Refused(Refusal::Version));
+fn selects_shm_locally_and_tcp_across_machines() {
+    let (fabric, peer) = (fabric(41), Peer::start(TransportCase { kind: TransportKind::Shm, ucx_transports: None, one_sided: false }));
+    let local_session = fabric.connect_fastest(&peer.descriptor).expect("a session");
+    assert_eq!(local_session.kind(), TransportKind::Shm);
+    assert!(local_session.bandwidth().is_some(), "the probe must record a bandwidth");
+    let boot_id = "another boot".to_owned();
+    let remote_peer = RegionDescriptor { boot_id, ..peer.descriptor.clone() };
+    let remote_peer =
+        RegionDescriptor { offers: remote_peer.offers.iter().filter(|o| o.kind != TransportKind::Ucx).cloned().collect(), ..remote_peer };
+    assert_eq!(fabric.connect_fastest(&remote_peer).expect("a session").kind(), TransportKind::Tcp);
+    let other = RegionDescriptor { version: PROTOCOL_VERSION + 1, ..peer.descriptor.clone() };
+    let rejected = fabric.connect_fastest(&other).expect_err("another version");
+    assert_eq!(rejected, TransferError::Rejected(PeerRejection::VersionMismatch));
 }
 
 #[test]
-fn a_consumer_sees_its_pages_before_the_end_and_a_full_queue_is_busy() {
+fn reports_partial_progress_and_rejects_when_queue_is_full() {
     use std::future::Future;
     use std::task;
-    let (ours, _theirs, _, descriptor) = pair();
-    let session = ours.connect(&descriptor, TransportKind::Mem).expect("a session");
+    let (client, _server, _, descriptor) = in_process_pair();
+    let session = client.connect(&descriptor, TransportKind::Mem).expect("a session");
     let local = Region::shared("local", SPARSE_BYTES).expect("memory");
-    let transfer = session.post(endless(&local, &descriptor, Direction::Pull, token(1)));
+    let transfer = session.submit(long_batch(&local, &descriptor, Direction::Pull, token(1)));
     struct Unpark(std::thread::Thread);
     impl task::Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -473,7 +469,7 @@ fn a_consumer_sees_its_pages_before_the_end_and_a_full_queue_is_busy() {
     }
     let waker = Arc::new(Unpark(std::thread::current())).into();
     let mut context = task::Context::from_waker(&waker);
-    let mut reached = Box::pin(transfer.reached(20));
+    let mut reached = Box::pin(transfer.wait_for_pages(20));
     let pages = loop {
         match reached.as_mut().poll(&mut context) {
             task::Poll::Ready(pages) => break pages,
@@ -482,12 +478,12 @@ fn a_consumer_sees_its_pages_before_the_end_and_a_full_queue_is_busy() {
     };
     drop(reached);
     assert!((20..4_000).contains(&pages) && transfer.outcome().is_none());
-    let one = || Batch::new(Direction::Pull, &local, descriptor.region, scattered(1), token(1));
-    let waiting: Vec<Transfer> = (0..QUEUE).map(|_| session.post(one())).collect();
-    assert_eq!(session.post(one()).wait(), Err(TransferError::Refused(Refusal::Busy)));
+    let small_batch = || Batch::new(Direction::Pull, &local, descriptor.region, scattered_pages(1), token(1));
+    let waiting: Vec<Transfer> = (0..MAX_QUEUED_BATCHES).map(|_| session.submit(small_batch())).collect();
+    assert_eq!(session.submit(small_batch()).wait(), Err(TransferError::Rejected(PeerRejection::Busy)));
     drop(session);
     assert_eq!(transfer.wait(), Err(TransferError::Cancelled));
-    for late in waiting {
-        assert_eq!(late.wait(), Err(TransferError::Cancelled));
+    for queued in waiting {
+        assert_eq!(queued.wait(), Err(TransferError::Cancelled));
     }
 }

@@ -1,4 +1,4 @@
-//! A peer in another process: the test binary runs itself, and both talk over pipes.
+//! Out-of-process test peers. The test binary re-executes itself and sends commands over pipes.
 
 use std::io::BufRead;
 use std::io::BufReader;
@@ -19,12 +19,12 @@ pub(super) const REGION_BYTES: usize = 8 << 20;
 /// Size of the regions that receive long transfers. Only the pages that are written use memory.
 pub(super) const SPARSE_BYTES: usize = 4 << 30;
 
-/// `len` bytes, each 4 KiB of which begin with a word of their own.
+/// Deterministic test data in which each 4 KiB chunk starts with a unique value.
 pub(super) fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    let word = |at: u64| (at ^ seed).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29).to_le_bytes();
-    let same: Vec<u8> = (0..512).flat_map(word).collect();
-    let mut bytes = same.repeat(len.div_ceil(4096));
-    bytes.chunks_mut(4096).zip(0..).for_each(|(chunk, at)| chunk[..8].copy_from_slice(&word(at << 20)));
+    let hash = |index: u64| (index ^ seed).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29).to_le_bytes();
+    let template: Vec<u8> = (0..512).flat_map(hash).collect();
+    let mut bytes = template.repeat(len.div_ceil(4096));
+    bytes.chunks_mut(4096).zip(0..).for_each(|(chunk, index)| chunk[..8].copy_from_slice(&hash(index << 20)));
     bytes.truncate(len);
     bytes
 }
@@ -33,21 +33,21 @@ pub(super) fn token(number: u8) -> GrantToken {
     GrantToken([number; 16])
 }
 
-/// A transport to test, and for UCX the lanes to test it over and whether with one-sided operations.
+/// A transport configuration under test.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Way {
+pub(super) struct TransportCase {
     pub(super) kind: TransportKind,
-    pub(super) lanes: Option<&'static str>,
+    pub(super) ucx_transports: Option<&'static str>,
     pub(super) one_sided: bool,
 }
 
-/// The lanes of the other process.
-const LANES: &str = "STARLING_TEST_LANES";
-/// Set where the other process is to use one-sided operations.
-const ONE_SIDED: &str = "STARLING_TEST_ONE_SIDED";
+/// Enables UCX in the child process and lists its transports.
+const UCX_TRANSPORTS_ENV: &str = "STARLING_TEST_UCX_TRANSPORTS";
+/// Forces one-sided operations in the child process.
+const ONE_SIDED_ENV: &str = "STARLING_TEST_ONE_SIDED";
 
 fn config(id: u128) -> FabricConfig {
-    // A host's name is its own for ever: also the second host of one test has a new one.
+    // Host IDs must never be reused, even within one test.
     static HOSTS: AtomicU32 = AtomicU32::new(0);
     let id = (id << 64) | u128::from(HOSTS.fetch_add(1, Ordering::Relaxed)) << 32 | u128::from(std::process::id());
     let transports = vec![TransportKind::Mem, TransportKind::Shm, TransportKind::Tcp];
@@ -59,51 +59,50 @@ pub(super) fn fabric(id: u128) -> Fabric {
     Fabric::start(config(id)).expect("the fabric starts")
 }
 
-fn with_ucx(id: u128, lanes: Option<&str>, one_sided: bool) -> Fabric {
+fn fabric_with_ucx(id: u128, ucx_transports: Option<&str>, one_sided: bool) -> Fabric {
     let mut config = config(id);
     config.transports.push(TransportKind::Ucx);
     let library = std::env::var_os("STARLING_UCX_LIB").map(Into::into);
-    config.ucx = UcxConfig { library, lanes: lanes.map(str::to_owned), one_sided };
+    config.ucx = UcxConfig { library, transports: ucx_transports.map(str::to_owned), one_sided };
     Fabric::start(config).expect("the fabric starts")
 }
 
 /// A fabric with the given transport. Panics if that needs UCX and UCX is not installed.
-pub(super) fn fabric_for(id: u128, way: Way) -> Fabric {
-    if way.kind != TransportKind::Ucx {
+pub(super) fn fabric_for(id: u128, case: TransportCase) -> Fabric {
+    if case.kind != TransportKind::Ucx {
         return fabric(id);
     }
-    let fabric = with_ucx(id, way.lanes, way.one_sided);
-    fabric.ucx().expect("this test needs UCX; see docs/testing.md");
+    let fabric = fabric_with_ucx(id, case.ucx_transports, case.one_sided);
+    fabric.ucx_version().expect("this test needs UCX; see docs/testing.md");
     fabric
 }
 
-/// The fabric that the test wants another process to have.
-fn asked_for(id: u128) -> Fabric {
-    match std::env::var_os(LANES) {
+fn fabric_from_env(id: u128) -> Fabric {
+    match std::env::var_os(UCX_TRANSPORTS_ENV) {
         None => fabric(id),
-        Some(lanes) => {
-            let lanes = lanes.to_str().filter(|lanes| !lanes.is_empty());
-            with_ucx(id, lanes, std::env::var_os(ONE_SIDED).is_some())
+        Some(ucx_transports) => {
+            let ucx_transports = ucx_transports.to_str().filter(|ucx_transports| !ucx_transports.is_empty());
+            fabric_with_ucx(id, ucx_transports, std::env::var_os(ONE_SIDED_ENV).is_some())
         }
     }
 }
 
-/// The child's side: reads orders from standard input until it ends.
+/// Child entry point: runs commands from stdin until EOF.
 #[test]
-#[ignore = "the other process of the tests of this module"]
+#[ignore = "child process entry point"]
 fn peer_process() {
-    let fabric = asked_for(2);
+    let fabric = fabric_from_env(2);
     let region = Region::shared("peer", SPARSE_BYTES).expect("memory");
     region.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
     let id = fabric.register(&region).expect("registered");
     let descriptor = fabric.describe(id, 0).expect("described");
     println!("\nPEER {}", serde_json::to_string(&descriptor).expect("json"));
     for line in std::io::stdin().lines().map_while(Result::ok) {
-        let words: Vec<&str> = line.split(' ').collect();
-        let number = |at: usize| words[at].parse::<u64>().expect("a number");
-        match words[0] {
+        let args: Vec<&str> = line.split(' ').collect();
+        let number = |index: usize| args[index].parse::<u64>().expect("a number");
+        match args[0] {
             "pull" | "push" => {
-                let direction = if words[0] == "pull" { Direction::Pull } else { Direction::Push };
+                let direction = if args[0] == "pull" { Direction::Pull } else { Direction::Push };
                 let expires = Instant::now() + Duration::from_millis(number(4));
                 let ranges = std::iter::once(number(2)..number(3)).collect();
                 let grant = Grant { token: token(number(1) as u8), direction, region: id, ranges, expires };
@@ -112,127 +111,126 @@ fn peer_process() {
             "sum" => {
                 let mut bytes = vec![0; number(2) as usize];
                 region.read(number(1), &mut bytes).expect("in bounds");
-                println!("PEER {}", page_sum(&bytes));
+                println!("PEER {}", page_checksum(&bytes));
             }
             "revoke" => println!("PEER {}", fabric.grants().revoke(token(number(1) as u8))),
             "uses" => println!("PEER {}", fabric.grants().in_flight(token(number(1) as u8))),
-            other => panic!("no order {other}"),
+            other => panic!("unknown command {other}"),
         }
     }
 }
 
-/// What a taker takes from: a descriptor as JSON.
-const TAKE: &str = "STARLING_TEST_TAKE";
+/// The producer's descriptor, as JSON.
+const PRODUCER_ENV: &str = "STARLING_TEST_PRODUCER";
 
-/// A third process that reads for ever from the owner it was told of, with grant 1.
+/// Child entry point: runs a long pull from the producer with grant 1.
 #[test]
-#[ignore = "the third process of the tests of this module"]
-fn taker_process() {
-    let descriptor = std::env::var_os(TAKE).expect("a descriptor");
-    let descriptor: Descriptor = serde_json::from_str(descriptor.to_str().expect("text")).expect("json");
-    let fabric = asked_for(3);
+#[ignore = "child process entry point"]
+fn consumer_process() {
+    let descriptor = std::env::var_os(PRODUCER_ENV).expect("a descriptor");
+    let descriptor: RegionDescriptor = serde_json::from_str(descriptor.to_str().expect("text")).expect("json");
+    let fabric = fabric_from_env(3);
     let kind = descriptor.offers.last().expect("an offer").kind;
     let session = fabric.connect(&descriptor, kind).expect("a session");
     let local = Region::shared("local", SPARSE_BYTES).expect("memory");
-    let transfer = session.post(super::endless(&local, &descriptor, Direction::Pull, token(1)));
-    super::running(&transfer);
+    let transfer = session.submit(super::long_batch(&local, &descriptor, Direction::Pull, token(1)));
+    super::wait_until_started(&transfer);
     println!("\nPEER {:?}", transfer.outcome().is_none());
     println!("PEER ended: {:?}", transfer.wait());
 }
 
-/// Starts a taker and kills it while it takes.
-pub(super) fn kill_a_taker(way: Way, owner: &Descriptor) {
-    let offers = owner.offers.iter().filter(|offer| offer.kind == way.kind).cloned().collect();
-    let owner = Descriptor { offers, ..owner.clone() };
-    let mut command = this_program("taker_process", way);
-    command.env(TAKE, serde_json::to_string(&owner).expect("json")).stdin(Stdio::null());
-    let mut child = command.spawn().expect("the taker starts");
-    let mut answers = BufReader::new(child.stdout.take().expect("piped"));
-    assert_eq!(answer(&mut answers), "true", "it takes");
-    child.kill().expect("it can be killed");
-    child.wait().expect("it ends");
+pub(super) fn kill_consumer_mid_transfer(case: TransportCase, producer: &RegionDescriptor) {
+    let offers = producer.offers.iter().filter(|offer| offer.kind == case.kind).cloned().collect();
+    let producer = RegionDescriptor { offers, ..producer.clone() };
+    let mut command = child_command("consumer_process", case);
+    command.env(PRODUCER_ENV, serde_json::to_string(&producer).expect("json")).stdin(Stdio::null());
+    let mut child = command.spawn().expect("spawn consumer");
+    let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
+    assert_eq!(read_response(&mut stdout), "true", "the transfer must still be running");
+    child.kill().expect("kill consumer");
+    child.wait().expect("wait for consumer");
 }
 
-/// This program as another process of a test.
-fn this_program(test: &str, way: Way) -> Command {
+/// Builds a command that runs `test` in a copy of this test binary.
+fn child_command(test: &str, case: TransportCase) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("own path"));
     command.args(["--exact", &format!("tests::peer_process::{test}"), "--ignored", "--nocapture"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    if way.kind == TransportKind::Ucx {
-        command.env(LANES, way.lanes.unwrap_or_default());
+    if case.kind == TransportKind::Ucx {
+        command.env(UCX_TRANSPORTS_ENV, case.ucx_transports.unwrap_or_default());
     }
-    if way.one_sided {
-        command.env(ONE_SIDED, "1");
+    if case.one_sided {
+        command.env(ONE_SIDED_ENV, "1");
     }
     command
 }
 
-/// The parent's side.
+/// Handle to a peer process, which is killed on drop.
 pub(super) struct Peer {
     child: Child,
-    orders: ChildStdin,
-    answers: BufReader<ChildStdout>,
-    pub(super) descriptor: Descriptor,
+    stdin: ChildStdin,
+    stdout: BufReader<ChildStdout>,
+    pub(super) descriptor: RegionDescriptor,
 }
 
 impl Peer {
-    pub(super) fn start(way: Way) -> Self {
-        let mut command = this_program("peer_process", way);
+    pub(super) fn start(case: TransportCase) -> Self {
+        let mut command = child_command("peer_process", case);
         let mut child = command.spawn().expect("the peer starts");
-        let orders = child.stdin.take().expect("piped");
-        let mut answers = BufReader::new(child.stdout.take().expect("piped"));
-        let descriptor = serde_json::from_str(&answer(&mut answers)).expect("a descriptor");
-        Self { child, orders, answers, descriptor }
+        let stdin = child.stdin.take().expect("piped");
+        let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
+        let descriptor = serde_json::from_str(&read_response(&mut stdout)).expect("a descriptor");
+        Self { child, stdin, stdout, descriptor }
     }
 
-    pub(super) fn order(&mut self, order: &str) -> String {
-        writeln!(self.orders, "{order}").expect("the peer listens");
-        answer(&mut self.answers)
+    pub(super) fn call(&mut self, command: &str) -> String {
+        writeln!(self.stdin, "{command}").expect("write command to peer");
+        read_response(&mut self.stdout)
     }
 
-    /// Waits until nobody uses these grants: the owner learns it from a message or a closed socket, a moment later.
-    pub(super) fn unused(&mut self, grants: &[u8]) {
-        let give_up = Instant::now() + Duration::from_secs(20);
-        while grants.iter().any(|grant| self.order(&format!("uses {grant}")) != "0") {
-            assert!(Instant::now() < give_up, "the owner's count of uses stays up");
+    /// Waits until the grants have no in-flight transfers. The peer releases them asynchronously.
+    pub(super) fn wait_until_released(&mut self, grants: &[u8]) {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while grants.iter().any(|grant| self.call(&format!("uses {grant}")) != "0") {
+            assert!(Instant::now() < deadline, "grants are still in use");
         }
     }
 
     pub(super) fn grant(&mut self, direction: &str, number: u8, range: std::ops::Range<usize>, lease_ms: u64) {
-        let order = format!("{direction} {number} {} {} {lease_ms}", range.start, range.end);
-        assert_eq!(self.order(&order), "true");
+        let command = format!("{direction} {number} {} {} {lease_ms}", range.start, range.end);
+        assert_eq!(self.call(&command), "true");
     }
 
     pub(super) fn signal(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, signal).expect("the peer is ours");
+        rustix::process::kill_process(pid, signal).expect("signal peer");
     }
 
-    /// Returns when it stands still.
+    /// Sends `SIGSTOP` and waits until the peer has stopped.
     pub(super) fn freeze(&self) {
         self.signal(rustix::process::Signal::STOP);
         let pid = rustix::process::Pid::from_child(&self.child);
         let (_, status) = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::UNTRACED)
-            .expect("it is our child")
-            .expect("it stopped");
+            .expect("wait for peer")
+            .expect("peer status");
         assert!(status.stopped());
     }
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.child.kill().expect("it can be killed");
-        self.child.wait().expect("it ends");
+        self.child.kill().expect("kill peer");
+        self.child.wait().expect("wait for peer");
     }
 }
 
-fn answer(from: &mut impl BufRead) -> String {
+fn read_response(reader: &mut impl BufRead) -> String {
     let mut line = String::new();
     loop {
         line.clear();
-        assert!(from.read_line(&mut line).expect("readable") > 0, "the peer ended");
-        if let Some((_, answer)) = line.trim_end().split_once("PEER ") {
-            return answer.to_owned();
+        assert!(reader.read_line(&mut line).expect("readable") > 0, "peer exited unexpectedly");
+        if let Some((_, response)) = line.trim_end().split_once("PEER ") {
+            return response.to_owned();
         }
     }
 }

@@ -1,9 +1,8 @@
-//! Pages as messages, between processes of one machine: the owner of the bytes sends, the other side puts them in
-//! place and hashes them on the way.
+//! Page transfer as UCX active messages between processes on one machine.
 //!
-//! Called by both sides of a connection. Where a lane has no hardware behind it, UCX makes messages of a one-sided operation
-//! too, and the bytes are read once more for their hash; here they go from UCX's own memory into place and into the hash at
-//! once. Never: takes a message that is not the one expected next. Bounds: `MESSAGE_BYTES` a message, `WINDOW` under way.
+//! Without hardware support, UCX emulates RMA with messages, and verification needs a second pass
+//! over the data. Explicit messages let the receiver copy and hash from UCX's buffer in one pass.
+//! Out-of-sequence messages fail the transfer.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,177 +10,175 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
 use ucx_sys::Endpoint;
-use ucx_sys::Fault;
+use ucx_sys::UcxError;
 use ucx_sys::Request;
 
 use super::super::batch::Checksums;
-use super::super::batch::Verifier;
+use super::super::batch::ChecksumVerifier;
 use super::super::copy;
-use super::super::error::Refusal;
+use super::super::error::PeerRejection;
 use super::super::error::TransferError;
 use super::super::region::Region;
 use super::super::region::RegionGuard;
 use crate::page_io::PageList;
-use super::WINDOW;
-use super::failed;
+use super::MAX_INFLIGHT_OPS;
+use super::classify_error;
 
-/// Bytes of a page in one message at most. With its header a message fits one piece of UCX's shared memory
-/// ([`super::PIECE_BYTES`]), so that it is not put together in a third place.
-pub(super) const MESSAGE_BYTES: u32 = 16 << 10;
+/// A message and its header fit one shared-memory segment ([`super::SHM_SEGMENT_BYTES`]), which
+/// avoids a reassembly copy.
+pub(super) const MAX_MESSAGE_BYTES: u32 = 16 << 10;
 
-/// The headers: each message has its number, from 0 again after 255, four times as many as can be under way.
-static NUMBERS: [u8; 256] = {
-    let (mut numbers, mut at) = ([0; 256], 0);
-    while at < 256 {
-        numbers[at] = at as u8;
-        at += 1;
+/// Static one-byte headers. Sequence numbers wrap at 256, four times the in-flight limit.
+static SEQUENCE_HEADERS: [u8; 256] = {
+    let (mut numbers, mut index) = ([0; 256], 0);
+    while index < 256 {
+        numbers[index] = index as u8;
+        index += 1;
     }
     numbers
 };
 
-/// A part of a page that is one message.
+/// The part of a page carried by one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct Fragment {
     /// Index of the page.
     pub(super) page: usize,
-    /// Where it begins in the region.
-    pub(super) at: u64,
-    /// Bytes.
+    /// Byte offset in the region.
+    pub(super) offset: u64,
     pub(super) len: u32,
-    /// Whether the page begins and ends with it.
-    pub(super) ends: (bool, bool),
-    /// Its header.
+    /// Whether this is the page's first fragment, and whether it is the last.
+    pub(super) first_last: (bool, bool),
     pub(super) header: &'static [u8],
 }
 
-/// Cuts pages into messages. Both sides cut alike.
+/// Splits pages into messages. Sender and receiver compute the same split.
 #[derive(Debug, Default)]
-pub(super) struct Cut {
+pub(super) struct Fragmenter {
     page: usize,
-    skip: u32,
-    number: u8,
+    page_offset: u32,
+    sequence: u8,
 }
 
-impl Cut {
-    /// The next message.
-    pub(super) fn next(&mut self, pages: PageList<'_>) -> Option<Part> {
-        let (page, skip) = (self.page, self.skip);
-        let (at, bytes) = *pages.get(page)?;
-        let len = (bytes - skip).min(MESSAGE_BYTES);
-        let ends = (skip == 0, skip + len == bytes);
-        let header = &NUMBERS[usize::from(self.number)..=usize::from(self.number)];
-        (self.page, self.skip) = if ends.1 { (page + 1, 0) } else { (page, skip + len) };
-        self.number = self.number.wrapping_add(1);
-        // An offset that wraps is outside of every region.
-        Some(Part { page, at: at.saturating_add(u64::from(skip)), len, ends, header })
+impl Fragmenter {
+    pub(super) fn next_fragment(&mut self, pages: PageList<'_>) -> Option<Fragment> {
+        let (page, page_offset) = (self.page, self.page_offset);
+        let (offset, bytes) = *pages.get(page)?;
+        let len = (bytes - page_offset).min(MAX_MESSAGE_BYTES);
+        let first_last = (page_offset == 0, page_offset + len == bytes);
+        let header = &SEQUENCE_HEADERS[usize::from(self.sequence)..=usize::from(self.sequence)];
+        (self.page, self.page_offset) = if first_last.1 { (page + 1, 0) } else { (page, page_offset + len) };
+        self.sequence = self.sequence.wrapping_add(1);
+        // An overflowing offset saturates and fails the bounds check.
+        Some(Fragment { page, offset: offset.saturating_add(u64::from(page_offset)), len, first_last, header })
     }
 }
 
-/// Sends all pages. `wait` is called again and again: with true when nothing can go on before the peer does something.
+/// Sends all pages. Calls `wait(false)` after each message and `wait(true)` while blocked on the
+/// peer.
 pub(super) fn send_pages(
     endpoint: &Endpoint,
     region: &Region,
     pages: PageList<'_>,
     mut wait: impl FnMut(bool) -> Result<(), TransferError>,
 ) -> Result<(), TransferError> {
-    let mut cut = Cut::default();
-    let mut under_way: VecDeque<Request> = VecDeque::with_capacity(WINDOW);
+    let mut fragmenter = Fragmenter::default();
+    let mut inflight: VecDeque<Request> = VecDeque::with_capacity(MAX_INFLIGHT_OPS);
     loop {
-        while under_way.len() < WINDOW
-            && let Some(part) = cut.next(pages)
+        while inflight.len() < MAX_INFLIGHT_OPS
+            && let Some(fragment) = fragmenter.next_fragment(pages)
         {
-            let request = send(endpoint, region, &part)?;
-            if !request.over().map_err(failed)? {
-                under_way.push_back(request);
+            let request = send_fragment(endpoint, region, &fragment)?;
+            if !request.is_complete().map_err(classify_error)? {
+                inflight.push_back(request);
             }
             wait(false)?;
         }
-        let Some(request) = under_way.front() else { return Ok(()) };
-        if request.over().map_err(failed)? {
-            under_way.pop_front();
+        let Some(request) = inflight.front() else { return Ok(()) };
+        if request.is_complete().map_err(classify_error)? {
+            inflight.pop_front();
         } else {
             wait(true)?;
         }
     }
 }
 
-fn send(endpoint: &Endpoint, region: &Region, part: &Part) -> Result<Request, TransferError> {
-    let from = region.at(part.at, u64::from(part.len)).ok_or(TransferError::OutOfBounds { page: part.page })?;
-    // SAFETY: the range lies in the region, which the caller holds until all requests are over or the worker is gone.
-    let sent: Result<Request, Fault> = unsafe { endpoint.send(part.header, from, part.len as usize) };
-    sent.map_err(failed)
+fn send_fragment(endpoint: &Endpoint, region: &Region, fragment: &Fragment) -> Result<Request, TransferError> {
+    let from = region.ptr_at(fragment.offset, u64::from(fragment.len)).ok_or(TransferError::OutOfBounds { page: fragment.page })?;
+    // SAFETY: the range is within the region, which the caller keeps alive until all requests
+    // complete or the worker is destroyed.
+    let sent: Result<Request, UcxError> = unsafe { endpoint.send(fragment.header, from, fragment.len as usize) };
+    sent.map_err(classify_error)
 }
 
-/// What a side expects.
-struct Expected {
+struct ReceiveState {
     guard: RegionGuard,
     pages: Vec<(u64, u32)>,
-    verifier: Verifier<'static>,
-    cut: Cut,
-    /// The sum of a page that is not complete.
-    open: Option<XxHash3_64>,
-    good: usize,
-    wrong: Option<TransferError>,
+    verifier: ChecksumVerifier<'static>,
+    fragmenter: Fragmenter,
+    /// Running hash of a partially received page.
+    hasher: Option<XxHash3_64>,
+    verified: usize,
+    error: Option<TransferError>,
 }
 
-/// Where messages go. Without pages that are expected they are forgotten.
+/// Writes incoming messages to their pages. Discards messages when no receive is active.
 #[derive(Default)]
-pub(super) struct Inbox(RefCell<Option<Expected>>);
+pub(super) struct MessageReceiver(RefCell<Option<ReceiveState>>);
 
-impl Inbox {
+impl MessageReceiver {
     /// Starts receiving into `pages`, which `guard` has write-locked.
-    pub(super) fn expect(&self, guard: RegionGuard, pages: Vec<(u64, u32)>, checksums: Checksums) {
-        let verifier = Verifier::owning(checksums, pages.len());
-        let cut = Cut::default();
-        *self.0.borrow_mut() = Some(Expected { guard, pages, verifier, cut, open: None, good: 0, wrong: None });
+    pub(super) fn start_receive(&self, guard: RegionGuard, pages: Vec<(u64, u32)>, checksums: Checksums) {
+        let verifier = ChecksumVerifier::new_owned(checksums, pages.len());
+        let fragmenter = Fragmenter::default();
+        *self.0.borrow_mut() = Some(ReceiveState { guard, pages, verifier, fragmenter, hasher: None, verified: 0, error: None });
     }
 
-    /// Expects nothing: no page is touched any more.
+    /// Stops receiving and unlocks the pages.
     pub(super) fn close(&self) {
         *self.0.borrow_mut() = None;
     }
 
-    /// Takes one message.
-    pub(super) fn take(&self, header: &[u8], bytes: &[u8]) {
-        if let Some(expected) = &mut *self.0.borrow_mut()
-            && expected.wrong.is_none()
+    pub(super) fn handle_message(&self, header: &[u8], bytes: &[u8]) {
+        if let Some(state) = &mut *self.0.borrow_mut()
+            && state.error.is_none()
         {
-            expected.wrong = expected.take(header, bytes).err();
+            state.error = state.handle_message(header, bytes).err();
         }
     }
 
-    /// Pages from the first on that are in place and good, and whether those are all.
-    pub(super) fn good(&self) -> Result<(usize, bool), TransferError> {
-        let expected = self.0.borrow();
-        let Some(expected) = &*expected else { return Ok((0, true)) };
+    /// Returns the number of verified pages and whether the receive is complete.
+    pub(super) fn status(&self) -> Result<(usize, bool), TransferError> {
+        let state = self.0.borrow();
+        let Some(state) = &*state else { return Ok((0, true)) };
         copy::fence();
-        match &expected.wrong {
+        match &state.error {
             Some(error) => Err(error.clone()),
-            None => Ok((expected.good, expected.cut.page == expected.pages.len())),
+            None => Ok((state.verified, state.fragmenter.page == state.pages.len())),
         }
     }
 }
 
-impl Expected {
-    fn take(&mut self, header: &[u8], bytes: &[u8]) -> Result<(), TransferError> {
-        let part = self.cut.next(&self.pages).ok_or(TransferError::Refused(Refusal::Malformed))?;
-        if header != part.header || bytes.len() != part.len as usize {
-            return Err(Refusal::Malformed.into());
+impl ReceiveState {
+    fn handle_message(&mut self, header: &[u8], bytes: &[u8]) -> Result<(), TransferError> {
+        let fragment = self.fragmenter.next_fragment(&self.pages).ok_or(TransferError::Rejected(PeerRejection::Malformed))?;
+        if header != fragment.header || bytes.len() != fragment.len as usize {
+            return Err(PeerRejection::Malformed.into());
         }
         let to = self
             .guard
             .region()
-            .at(part.at, u64::from(part.len))
-            .ok_or(TransferError::OutOfBounds { page: part.page })?;
-        let (wanted, whole) = (self.verifier.wanted(), part.ends == (true, true));
-        if wanted && !whole {
-            self.open.get_or_insert_with(XxHash3_64::new).write(bytes);
+            .ptr_at(fragment.offset, u64::from(fragment.len))
+            .ok_or(TransferError::OutOfBounds { page: fragment.page })?;
+        let (verify, is_whole_page) = (self.verifier.is_enabled(), fragment.first_last == (true, true));
+        if verify && !is_whole_page {
+            self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
         }
-        // SAFETY: `to` is in bounds and part of a page that `guard` has write-locked; `bytes` is UCX's buffer.
-        let sum = unsafe { copy::page(bytes.as_ptr(), to, bytes.len(), wanted && whole) };
-        if part.ends.1 {
-            let sum = self.open.take().map_or(sum, |open| open.finish());
-            self.good = self.verifier.next(sum)?;
+        // SAFETY: `to` is in bounds and part of a page that `guard` has write-locked; `bytes` is
+        // UCX's buffer.
+        let checksum = unsafe { copy::copy_page(bytes.as_ptr(), to, bytes.len(), verify && is_whole_page) };
+        if fragment.first_last.1 {
+            let checksum = self.hasher.take().map_or(checksum, |hasher| hasher.finish());
+            self.verified = self.verifier.verify_next(checksum)?;
         }
         Ok(())
     }

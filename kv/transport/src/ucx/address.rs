@@ -1,37 +1,31 @@
-//! The address of a host's UCX, as one line of text in its descriptor.
+//! Text encoding of a UCX address in a region descriptor.
 //!
-//! Called by the transport on both sides. Pure. Never: trusts a length. Bounds: `PART_MAX` bytes a part; some hundred
-//! bytes in practice.
-//!
-//! `<control address>/<base>/<key>/<probe's base>/<probe's key>`, all but the first in hexadecimal.
+//! The format is `<control address>/<base>/<key>/<probe base>/<probe key>`, with bases and keys in
+//! hex. A typical address has a few hundred bytes.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-use super::super::error::Refusal;
+use super::super::error::PeerRejection;
 
-/// Bytes of a key at most.
-const PART_MAX: usize = 4 << 10;
+const MAX_KEY_BYTES: usize = 4 << 10;
 
-/// One region, as a peer reaches it.
+/// A remotely accessible region.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Window {
-    /// The address of its first byte in the owner's process.
+pub(super) struct RmaWindow {
+    /// Base address in the owner's process.
     pub(super) base: u64,
-    /// UCX's key to it.
+    /// Packed UCX remote key.
     pub(super) key: Vec<u8>,
 }
 
-/// All that a peer needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Reach {
-    /// Where the owner's gate is asked.
+pub(super) struct UcxAddress {
+    /// Address of the owner's data plane server.
     pub(super) control: SocketAddr,
-    /// The region that the descriptor is of.
-    pub(super) window: Window,
-    /// The probe's region.
-    pub(super) probe: Window,
+    pub(super) window: RmaWindow,
+    pub(super) probe: RmaWindow,
 }
 
 struct Hex<'a>(&'a [u8]);
@@ -42,32 +36,32 @@ impl fmt::Display for Hex<'_> {
     }
 }
 
-impl fmt::Display for Reach {
+impl fmt::Display for UcxAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.control)?;
         [&self.window, &self.probe].iter().try_for_each(|window| write!(f, "/{:x}/{}", window.base, Hex(&window.key)))
     }
 }
 
-fn bytes(text: &str) -> Option<Vec<u8>> {
-    let fits = !text.is_empty() && text.len().is_multiple_of(2) && text.len() <= 2 * PART_MAX;
+fn decode_hex(text: &str) -> Option<Vec<u8>> {
+    let valid_len = !text.is_empty() && text.len().is_multiple_of(2) && text.len() <= 2 * MAX_KEY_BYTES;
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? << 4 | digit(pair[1])?).ok();
-    if fits { text.as_bytes().chunks_exact(2).map(byte).collect() } else { None }
+    if valid_len { text.as_bytes().chunks_exact(2).map(byte).collect() } else { None }
 }
 
-fn read(text: &str) -> Option<Reach> {
+fn parse_address(text: &str) -> Option<UcxAddress> {
     let mut parts = text.split('/');
     let control = parts.next()?.parse().ok()?;
-    let mut window = || Some(Window { base: u64::from_str_radix(parts.next()?, 16).ok()?, key: bytes(parts.next()?)? });
+    let mut window = || Some(RmaWindow { base: u64::from_str_radix(parts.next()?, 16).ok()?, key: decode_hex(parts.next()?)? });
     let (window, probe) = (window()?, window()?);
-    parts.next().is_none().then_some(Reach { control, window, probe })
+    parts.next().is_none().then_some(UcxAddress { control, window, probe })
 }
 
-impl FromStr for Reach {
-    type Err = Refusal;
+impl FromStr for UcxAddress {
+    type Err = PeerRejection;
 
-    fn from_str(text: &str) -> Result<Self, Refusal> {
-        read(text).ok_or(Refusal::Malformed)
+    fn from_str(text: &str) -> Result<Self, PeerRejection> {
+        parse_address(text).ok_or(PeerRejection::Malformed)
     }
 }

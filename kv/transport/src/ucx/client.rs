@@ -1,9 +1,9 @@
-//! A session's side of UCX: the link to the owner, and batches that this side moves by itself: it asks the owner's
-//! gate, reads or writes the pages, and says when it is done. Batches of messages are [`super::two_sided`]'s.
+//! UCX client: connection setup and one-sided transfers. See [`super::two_sided`] for active
+//! messages.
 //!
-//! Called by the session's thread, on which its worker lives. After an error everything that could still touch the pages
-//! goes before the call returns: requests, endpoint, worker; the control connection goes last, because its end tells the
-//! owner that the pages are quiet. The next batch builds anew. Bounds: `WINDOW` operations under way.
+//! After a transfer fails, its requests, endpoint and worker are destroyed before the call returns.
+//! The control connection closes last, because closing it lets the owner reuse the pages. The next
+//! batch reconnects.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ucx_sys::Endpoint;
-use ucx_sys::Memory;
+use ucx_sys::MemoryRegistration;
 use ucx_sys::RemoteKey;
 use ucx_sys::Request;
 use ucx_sys::Worker;
@@ -24,250 +24,253 @@ use super::super::batch::Checksums;
 use super::super::batch::Direction;
 use super::super::batch::RegionId;
 use super::super::batch::Segment;
-use super::super::error::Refusal;
+use super::super::error::PeerRejection;
 use super::super::error::TransferError;
 use super::super::grant::GrantToken;
-use super::super::host::PROBE;
+use super::super::host::PROBE_REGION;
 use crate::protocol;
-use crate::protocol::ADDRESS_MAX;
+use crate::protocol::MAX_ADDRESS_BYTES;
 use crate::protocol::Op;
 use super::super::region::RegionGuard;
-use super::super::session::Wire;
-use super::super::shm::Begun;
+use super::super::session::TransportClient;
+use super::super::shm::OneSidedTransfer;
 use super::super::sockets;
-use crate::page_io::Intake;
-use super::super::tcp::answered;
-use super::super::transfer::Progress;
-use crate::poll::hung_up;
-use crate::poll::readable;
+use crate::page_io::PageReceiver;
+use super::super::tcp::read_response;
+use super::super::transfer::TransferProgress;
+use crate::poll::is_closed;
+use crate::poll::is_readable;
 use crate::poll::receive;
 use crate::poll::send;
-use super::Node;
-use super::WINDOW;
-use super::failed;
-use super::local;
-use super::active_message::Inbox;
-use super::address::Window;
-use super::progress::Pace;
-use super::progress::Turn;
-use super::rma_plan::pieces;
-use super::two_sided::Failed;
-use super::two_sided::Talk;
+use super::UcxBackend;
+use super::MAX_INFLIGHT_OPS;
+use super::classify_error;
+use super::local_error;
+use super::active_message::MessageReceiver;
+use super::address::RmaWindow;
+use super::progress::WorkerPoller;
+use super::progress::PollOutcome;
+use super::rma_plan::rma_segments;
+use super::two_sided::TwoSidedError;
+use super::two_sided::TwoSidedTransfer;
 
-/// Operations or turns between two looks at deadline, cancellation, lease and peer.
-pub(super) const LOOK_EVERY: usize = 32;
+/// Operations or worker polls between deadline, cancellation, lease and peer checks.
+pub(super) const CHECK_INTERVAL_STEPS: usize = 32;
 
-/// See the module.
-pub(super) struct UcxWire {
-    node: Arc<Node>,
+pub(super) struct UcxClient {
+    backend: Arc<UcxBackend>,
     control: SocketAddr,
-    door: GrantToken,
-    windows: [(RegionId, u64, Window); 2],
-    /// Whether pages travel as messages.
-    messages: bool,
-    link: Option<Link>,
+    connect_token: GrantToken,
+    windows: [(RegionId, u64, RmaWindow); 2],
+    /// Whether to use active messages instead of RMA.
+    use_messages: bool,
+    connection: Option<UcxConnection>,
 }
 
-/// A connection; dropped in this order.
-pub(super) struct Link {
-    /// None where pages travel as messages.
+/// Field order matters: the socket must close last.
+pub(super) struct UcxConnection {
+    /// Empty when using active messages.
     keys: HashMap<RegionId, RemoteKey>,
     pub(super) endpoint: Endpoint,
     pub(super) worker: Worker,
-    pub(super) inbox: Rc<Inbox>,
+    pub(super) receiver: Rc<MessageReceiver>,
     pub(super) socket: OwnedFd,
 }
 
-impl UcxWire {
-    /// For a peer whose descriptor said all this.
+impl UcxClient {
     pub(super) fn new(
-        node: Arc<Node>,
-        control: SocketAddr, door: GrantToken,
-        windows: [(RegionId, u64, Window); 2],
-        messages: bool,
+        backend: Arc<UcxBackend>,
+        control: SocketAddr, connect_token: GrantToken,
+        windows: [(RegionId, u64, RmaWindow); 2],
+        use_messages: bool,
     ) -> Self {
-        Self { node, control, door, windows, messages, link: None }
+        Self { backend, control, connect_token, windows, use_messages, connection: None }
     }
 
-    fn dial(&self, progress: &Progress) -> Result<Link, TransferError> {
-        let socket = sockets::dial(self.control, progress)?;
-        let (worker, inbox) = (Worker::new(&self.node.context).map_err(local)?, Rc::<Inbox>::default());
-        let (theirs, windows) = if self.messages {
-            let taken = Rc::clone(&inbox);
-            worker.on_message(move |header, bytes| taken.take(header, bytes)).map_err(local)?;
-            (self.lane(&socket, &worker.address().map_err(local)?, progress)?, &[][..])
+    fn connect(&self, progress: &TransferProgress) -> Result<UcxConnection, TransferError> {
+        let socket = sockets::connect_tcp(self.control, progress)?;
+        let (worker, receiver) = (Worker::new(&self.backend.context).map_err(local_error)?, Rc::<MessageReceiver>::default());
+        let (peer_address, windows) = if self.use_messages {
+            let handler = Rc::clone(&receiver);
+            worker.on_message(move |header, bytes| handler.handle_message(header, bytes)).map_err(local_error)?;
+            (self.open_remote_worker(&socket, &worker.address().map_err(local_error)?, progress)?, &[][..])
         } else {
-            (self.lane(&socket, &[], progress)?, &self.windows[..])
+            (self.open_remote_worker(&socket, &[], progress)?, &self.windows[..])
         };
-        // SAFETY: it came from the process whose descriptor, with its UCX keys, came over the authenticated link.
-        let endpoint = unsafe { worker.connect(&theirs) };
+        // SAFETY: the address comes from the process whose descriptor arrived over the
+        // authenticated link.
+        let endpoint = unsafe { worker.connect(&peer_address) };
         let endpoint =
-            endpoint.map_err(|fault| TransferError::Unreachable(format!("no UCX lane to the peer: {fault}")))?;
+            endpoint.map_err(|error| TransferError::Unreachable(format!("failed to create UCX endpoint: {error}")))?;
         let mut keys = HashMap::new();
         for (id, _, window) in windows {
-            // SAFETY: it came in that descriptor.
-            let key = unsafe { endpoint.key(&window.key) };
-            keys.insert(*id, key.map_err(local)?);
+            // SAFETY: the key comes from that descriptor.
+            let key = unsafe { endpoint.unpack_rkey(&window.key) };
+            keys.insert(*id, key.map_err(local_error)?);
         }
-        Ok(Link { keys, endpoint, worker, inbox, socket })
+        Ok(UcxConnection { keys, endpoint, worker, receiver, socket })
     }
 
-    /// Has the owner open a worker, which knows `ours` if that is not empty, and learns its address.
-    fn lane(&self, socket: &OwnedFd, ours: &[u8], progress: &Progress) -> Result<Vec<u8>, TransferError> {
-        let (pages, checksums, limit_ms) = (Vec::new(), Checksums::None, ours.len() as u32);
-        let ask = protocol::Request { op: Op::Lane, region: PROBE, token: self.door, limit_ms, pages, checksums };
-        send(socket.as_fd(), &ask.encode(), progress)?;
-        send(socket.as_fd(), ours, progress)?;
-        let len = answered(socket, progress)? as usize;
-        if !(1..=ADDRESS_MAX).contains(&len) {
-            return Err(Refusal::Malformed.into());
+    /// Requests a server-side worker and returns its address. `local_address` is empty in one-sided
+    /// mode.
+    fn open_remote_worker(&self, socket: &OwnedFd, local_address: &[u8], progress: &TransferProgress) -> Result<Vec<u8>, TransferError> {
+        let (pages, checksums, timeout_ms) = (Vec::new(), Checksums::None, local_address.len() as u32);
+        let request = protocol::Request { op: Op::OpenWorker, region: PROBE_REGION, token: self.connect_token, timeout_ms, pages, checksums };
+        send(socket.as_fd(), &request.encode(), progress)?;
+        send(socket.as_fd(), local_address, progress)?;
+        let len = read_response(socket, progress)? as usize;
+        if !(1..=MAX_ADDRESS_BYTES).contains(&len) {
+            return Err(PeerRejection::Malformed.into());
         }
         let mut address = vec![0; len];
         receive(socket.as_fd(), &mut address, progress)?;
         Ok(address)
     }
 
-    /// The owner keeps the connection after a no, unless it did not know the token.
-    fn refused(&mut self, link: Link, error: TransferError) -> TransferError {
-        let kept = matches!(error, TransferError::Refused(refusal) if refusal != Refusal::UnknownGrant);
-        self.link = kept.then_some(link);
+    /// Keeps the connection after a rejection, except for an unknown token, where the server closes
+    /// it.
+    fn handle_rejection(&mut self, connection: UcxConnection, error: TransferError) -> TransferError {
+        let reusable = matches!(error, TransferError::Rejected(reason) if reason != PeerRejection::UnknownGrant);
+        self.connection = reusable.then_some(connection);
         error
     }
 }
 
-impl Wire for UcxWire {
-    fn run(&mut self, batch: &Batch, progress: &Progress) -> Result<(), TransferError> {
+impl TransportClient for UcxClient {
+    fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
         let (_, len, window) = self
             .windows
             .iter()
             .find(|(id, ..)| *id == batch.remote)
-            .ok_or(TransferError::Refused(Refusal::NoRegion))?;
-        // Declared before `link`, so that after an error the pending operations end before their pages are unlocked.
+            .ok_or(TransferError::Rejected(PeerRejection::UnknownRegion))?;
+        // Declared before `connection`, so that after an error pending operations end before their
+        // pages are unlocked.
         let mut guard;
-        let link = match self.link.take().filter(|link| !hung_up(link.socket.as_fd())) {
-            Some(link) => link,
-            None => self.dial(progress)?,
+        let connection = match self.connection.take().filter(|connection| !is_closed(connection.socket.as_fd())) {
+            Some(connection) => connection,
+            None => self.connect(progress)?,
         };
-        if self.messages {
-            return match (Talk { batch, progress, link: &link }).run() {
+        if self.use_messages {
+            return match (TwoSidedTransfer { batch, progress, connection: &connection }).run() {
                 Ok(()) => {
-                    self.link = Some(link);
+                    self.connection = Some(connection);
                     Ok(())
                 }
-                Err(Failed::Before(error)) => Err(self.refused(link, error)),
-                Err(Failed::OnTheWay(error)) => Err(error),
+                Err(TwoSidedError::Setup(error)) => Err(self.handle_rejection(connection, error)),
+                Err(TwoSidedError::InFlight(error)) => Err(error),
             };
         }
-        let key = link.keys.get(&batch.remote).ok_or(TransferError::Refused(Refusal::NoRegion))?;
-        let keep_waiting = || progress.halted();
+        let key = connection.keys.get(&batch.remote).ok_or(TransferError::Rejected(PeerRejection::UnknownRegion))?;
+        let keep_waiting = || progress.check_active();
         guard = match batch.direction {
             Direction::Pull => batch.local.lock_while(Vec::new(), batch.local_ranges(), keep_waiting)?,
             Direction::Push => batch.local.lock_while(batch.local_ranges(), Vec::new(), keep_waiting)?,
         };
-        let promised = match batch.direction {
+        let checksums = match batch.direction {
             Direction::Pull => Checksums::None,
             Direction::Push => batch.checksums.clone(),
         };
-        let begun = match Begun::ask(&link.socket, batch, promised, progress) {
-            Ok(begun) => begun,
-            Err(error) => return Err(self.refused(link, error)),
+        let control = match OneSidedTransfer::begin(&connection.socket, batch, checksums, progress) {
+            Ok(control) => control,
+            Err(error) => return Err(self.handle_rejection(connection, error)),
         };
-        let known = self.node.memory(&batch.local);
-        let mover = Mover { batch, progress, link: &link, key, base: window.base, len: *len, known: known.as_deref() };
-        mover.run(begun, &mut guard)?;
+        let registration = self.backend.registration(&batch.local);
+        let transfer = RmaTransfer { batch, progress, connection: &connection, key, base: window.base, len: *len, registration: registration.as_deref() };
+        transfer.run(control, &mut guard)?;
         progress.advance(batch.pages.len());
-        self.link = Some(link);
+        self.connection = Some(connection);
         Ok(())
     }
 }
 
-/// One batch on its way.
-struct Mover<'a> {
+/// A batch in progress over one-sided operations.
+struct RmaTransfer<'a> {
     batch: &'a Batch,
-    progress: &'a Progress,
-    link: &'a Link,
+    progress: &'a TransferProgress,
+    connection: &'a UcxConnection,
     key: &'a RemoteKey,
-    /// The address of the peer's region in the peer, and its bytes.
+    /// Base address of the region in the peer's process.
     base: u64,
     len: u64,
-    known: Option<&'a Memory>,
+    registration: Option<&'a MemoryRegistration>,
 }
 
-impl Mover<'_> {
-    fn run(&self, mut begun: Begun<'_>, guard: &mut RegionGuard) -> Result<(), TransferError> {
+impl RmaTransfer<'_> {
+    fn run(&self, mut control: OneSidedTransfer<'_>, guard: &mut RegionGuard) -> Result<(), TransferError> {
         let pages: Vec<(u64, u32)> = self.batch.pages.iter().map(|page| (page.local, page.len)).collect();
-        let mut intake = Intake::new(guard, &pages, &self.batch.checksums);
-        let mut pieces = pieces(&self.batch.pages);
-        let mut under_way: VecDeque<(Segment, Request)> = VecDeque::with_capacity(WINDOW);
-        let (mut pace, mut steps) = (Pace::new(), 0);
+        let mut receiver = PageReceiver::new(guard, &pages, &self.batch.checksums);
+        let mut segments = rma_segments(&self.batch.pages);
+        let mut inflight: VecDeque<(Segment, Request)> = VecDeque::with_capacity(MAX_INFLIGHT_OPS);
+        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
         loop {
-            while under_way.len() < WINDOW
-                && let Some(piece) = pieces.next()
+            while inflight.len() < MAX_INFLIGHT_OPS
+                && let Some(segment) = segments.next()
             {
-                let request = self.post(&piece)?;
-                under_way.push_back((piece, request));
+                let request = self.post(&segment)?;
+                inflight.push_back((segment, request));
             }
-            let Some((piece, request)) = under_way.front() else { break };
-            if request.over().map_err(failed)? {
+            let Some((segment, request)) = inflight.front() else { break };
+            if request.is_complete().map_err(classify_error)? {
                 if self.batch.direction == Direction::Pull {
-                    self.progress.advance(intake.compare(piece)?);
+                    self.progress.advance(receiver.verify_segment(segment)?);
                 }
-                under_way.pop_front();
-                self.step(&mut steps, &mut begun)?;
+                inflight.pop_front();
+                self.check_periodically(&mut steps, &mut control)?;
             } else {
-                self.wait(&mut pace, &mut steps, &mut begun)?;
+                self.wait(&mut poller, &mut steps, &mut control)?;
             }
         }
         if self.batch.direction == Direction::Push {
-            // Only this says that the peer has the bytes.
-            let flush = self.link.endpoint.flush().map_err(failed)?;
-            while !flush.over().map_err(failed)? {
-                self.wait(&mut pace, &mut steps, &mut begun)?;
+            // Only a flush guarantees remote completion.
+            let flush = self.connection.endpoint.flush().map_err(classify_error)?;
+            while !flush.is_complete().map_err(classify_error)? {
+                self.wait(&mut poller, &mut steps, &mut control)?;
             }
         }
-        begun.end()
+        control.finish()
     }
 
-    /// Begins one operation.
-    fn post(&self, piece: &Segment) -> Result<Request, TransferError> {
-        let index = piece.pages.start;
+    /// Starts one get or put.
+    fn post(&self, segment: &Segment) -> Result<Request, TransferError> {
+        let index = segment.pages.start;
         let page = self.batch.pages.get(index).ok_or(TransferError::OutOfBounds { page: index })?;
-        let (skip, bytes) = (u64::from(piece.skip), u64::from(piece.bytes));
+        let (page_offset, bytes) = (u64::from(segment.page_offset), u64::from(segment.bytes));
         let remote =
-            page.remote.checked_add(skip).filter(|at| at.checked_add(bytes).is_some_and(|end| end <= self.len));
-        let address = remote.and_then(|at| self.base.checked_add(at));
-        let here = page.local.checked_add(skip).and_then(|at| self.batch.local.at(at, bytes));
-        let (Some(there), Some(here)) = (address, here) else { return Err(TransferError::OutOfBounds { page: index }) };
-        let len = piece.bytes as usize;
-        // SAFETY: the range is in bounds and locked for this batch; `run` of the wire returns only when the
-        // request is over or its worker is gone, and `known` is the registration of that region.
-        let begun = unsafe {
+            page.remote.checked_add(page_offset).filter(|offset| offset.checked_add(bytes).is_some_and(|end| end <= self.len));
+        let address = remote.and_then(|offset| self.base.checked_add(offset));
+        let local_ptr = page.local.checked_add(page_offset).and_then(|offset| self.batch.local.ptr_at(offset, bytes));
+        let (Some(remote_address), Some(local_ptr)) = (address, local_ptr) else { return Err(TransferError::OutOfBounds { page: index }) };
+        let len = segment.bytes as usize;
+        // SAFETY: the range is in bounds and locked for this batch. `UcxClient::run` returns only
+        // after the request completes or its worker is destroyed, and `registration` covers the
+        // region.
+        let request = unsafe {
             match self.batch.direction {
-                Direction::Pull => self.key.get(here, len, there, self.known),
-                Direction::Push => self.key.put(here, len, there, self.known),
+                Direction::Pull => self.key.get(local_ptr, len, remote_address, self.registration),
+                Direction::Push => self.key.put(local_ptr, len, remote_address, self.registration),
             }
         };
-        begun.map_err(failed)
+        request.map_err(classify_error)
     }
 
-    fn step(&self, steps: &mut usize, begun: &mut Begun<'_>) -> Result<(), TransferError> {
+    fn check_periodically(&self, steps: &mut usize, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
         *steps += 1;
-        if steps.is_multiple_of(LOOK_EVERY) { self.look(begun) } else { Ok(()) }
+        if steps.is_multiple_of(CHECK_INTERVAL_STEPS) { self.check_liveness(control) } else { Ok(()) }
     }
 
-    fn wait(&self, pace: &mut Pace, steps: &mut usize, begun: &mut Begun<'_>) -> Result<(), TransferError> {
-        let socket = self.link.socket.as_fd();
-        if pace.turn(&self.link.worker, &[socket], self.progress)? != Turn::Slept {
-            return self.step(steps, begun);
+    fn wait(&self, poller: &mut WorkerPoller, steps: &mut usize, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
+        let socket = self.connection.socket.as_fd();
+        if poller.poll(&self.connection.worker, &[socket], self.progress)? != PollOutcome::Slept {
+            return self.check_periodically(steps, control);
         }
-        self.look(begun)?;
-        // Nothing was asked: whatever the owner says now, it is not part of this batch.
-        if readable(socket) { Err(TransferError::PeerGone) } else { Ok(()) }
+        self.check_liveness(control)?;
+        // No request is outstanding, so any input means the connection is unusable.
+        if is_readable(socket) { Err(TransferError::PeerDisconnected) } else { Ok(()) }
     }
 
-    fn look(&self, begun: &mut Begun<'_>) -> Result<(), TransferError> {
-        self.progress.halted()?;
-        self.link.endpoint.alive().map_err(failed)?;
-        begun.look()
+    fn check_liveness(&self, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
+        self.progress.check_active()?;
+        self.connection.endpoint.check_connected().map_err(classify_error)?;
+        control.check_lease()
     }
 }

@@ -1,16 +1,16 @@
-//! The transport over UCX, through whatever lane it finds between the two (RDMA, shared memory, CUDA, TCP): this side
-//! reads or writes the peer's memory with one-sided operations, or, on one machine, pages travel as messages.
+//! UCX transport: one-sided RMA between machines, and active messages within one machine.
 //!
-//! Called by the fabric; calls `ucx-sys`. As with `shm`, a control connection carries a short message before and after
-//! each batch: the owner's gate decides, its grant counts a use, and its death or its freeze is seen at once, which UCX
-//! alone would show after seconds or never. The keys travel in the descriptor, over the authenticated link and nowhere
-//! else; both sides have a worker for each connection, so what one peer leaves behind ends with it.
+//! As with `shm`, a control connection carries a message before and after each batch. It authorizes
+//! the batch, marks the grant as in use and detects peer failure, which UCX alone reports late or
+//! never. Each connection has its own worker on both sides, and a failed endpoint is never reused.
 //!
-//! **What is trusted.** UCX has no authentication: who holds a region's key can reach all of the region, and a process
-//! that can talk to a worker can make it write anywhere in its process. Lanes over TCP are therefore off unless
-//! [`UcxConfig::lanes`] asks for them: any machine of the network can open them, and UCX (1.13 and 1.22) ends the owner's
-//! process when a peer resets one in the middle of a read. The transport `tcp` has neither fault.
-//! Never: sends a key to somebody who did not get the descriptor; keeps an endpoint on which something went wrong.
+//! # Security
+//!
+//! UCX has no authentication. A remote key exposes its whole region, so keys are sent only in the
+//! descriptor. A process that can reach a worker can write anywhere in that worker's process. UCX
+//! over TCP is therefore disabled unless [`UcxConfig::transports`] enables it: any machine on the
+//! network could connect, and UCX 1.13 and 1.22 abort the owner's process if a peer resets the
+//! connection mid-read. The `tcp` transport has neither problem.
 
 mod active_message;
 mod address;
@@ -31,170 +31,165 @@ use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
 use ucx_sys::Context;
-use ucx_sys::Fault;
+use ucx_sys::UcxError;
 use ucx_sys::Library;
-use ucx_sys::Memory;
+use ucx_sys::MemoryRegistration;
 
-use address::Reach;
-use address::Window;
-use client::UcxWire;
+use address::UcxAddress;
+use address::RmaWindow;
+use client::UcxClient;
 use super::Transport;
 use super::batch::RegionId;
-use super::descriptor::Descriptor;
-use super::descriptor::Offer;
+use super::descriptor::RegionDescriptor;
+use super::descriptor::TransportOffer;
 use super::descriptor::TransportKind;
 use super::error::TransferError;
 use super::host::Host;
-use super::host::PROBE;
+use super::host::PROBE_REGION;
 use super::host::PROBE_BYTES;
-use crate::server_backend::Lanes;
+use crate::server_backend::ServerBackend;
 use super::region::Region;
 use super::session::Session;
 
-/// The lanes unless somebody chose: all but TCP, and but the kernel's copies between processes, which cost more than UCX's
-/// own shared memory.
-const LANES: &str = "^tcp,cma";
+/// Excludes TCP, and cross-memory attach, which is slower than UCX's shared memory.
+const DEFAULT_TRANSPORTS: &str = "^tcp,cma";
 
-/// Bytes of a piece of UCX's shared memory: a message of [`active_message::MESSAGE_BYTES`] with UCX's headers. Its own 8 KiB would
-/// cut a page of 16 KiB in three.
-const PIECE_BYTES: &str = "16640";
+/// Fits [`active_message::MAX_MESSAGE_BYTES`] plus UCX headers. The 8 KiB default would split a 16
+/// KiB page in three.
+const SHM_SEGMENT_BYTES: &str = "16640";
 
-/// Operations of one batch under way at most.
-const WINDOW: usize = 64;
+const MAX_INFLIGHT_OPS: usize = 64;
 
-/// UCX's statuses that say something of this side: no memory, wrong arguments, not implemented, not supported. All others
-/// are ways in which a peer that dies shows.
-const HERE: [i8; 4] = [-4, -5, -8, -22];
+/// Statuses that indicate a local error: no memory, invalid parameter, not implemented,
+/// unsupported. All others are treated as peer failure.
+const LOCAL_ERROR_CODES: [i8; 4] = [-4, -5, -8, -22];
 
-/// Which UCX to use, and how.
+/// UCX library location and options.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UcxConfig {
-    /// The file `libucp.so.0` with its parts beside it; `None` for the system's.
+    /// Path to `libucp.so.0`, with its dependencies in the same directory. `None` uses the system
+    /// library.
     pub library: Option<PathBuf>,
-    /// UCX's list of lanes, written as in its variable `UCX_TLS`, which is not read; `None` for all but TCP.
-    pub lanes: Option<String>,
-    /// Use one-sided operations with a peer on this machine too, as with any other, for whom has a device for that.
+    /// UCX transports in `UCX_TLS` syntax; the environment variable is ignored. `None` enables all
+    /// but TCP and CMA.
+    pub transports: Option<String>,
+    /// Uses one-sided operations for same-machine peers too. Useful with hardware support.
     pub one_sided: bool,
 }
 
-/// Reaches hosts that run UCX too.
-pub struct Ucx {
-    node: Arc<Node>,
+/// Transport between hosts that both have UCX.
+pub struct UcxTransport {
+    backend: Arc<UcxBackend>,
     control: SocketAddr,
-    /// This boot of this machine if its processes are sent messages; else empty.
-    machine: String,
+    /// Peers with this boot ID use active messages. Empty if one-sided mode is forced.
+    boot_id: String,
 }
 
-/// What sessions share.
-struct Node {
-    known: Mutex<Vec<Known>>,
+/// UCX context and memory registrations shared by all sessions.
+struct UcxBackend {
+    regions: Mutex<Vec<RegisteredRegion>>,
     context: Arc<Context>,
 }
 
-/// Memory that UCX knows; the registration goes before the mapping.
-struct Known {
+/// Field order matters: deregister the memory before unmapping it.
+struct RegisteredRegion {
     id: RegionId,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryRegistration>,
     region: Region,
 }
 
-impl fmt::Debug for Ucx {
+impl fmt::Debug for UcxTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ucx({}, {})", self.version(), self.control)
     }
 }
 
-/// What UCX says no to here, before any peer is involved.
-fn local(fault: Fault) -> TransferError {
-    TransferError::Local(format!("UCX: {fault}"))
+fn local_error(error: UcxError) -> TransferError {
+    TransferError::Local(format!("UCX: {error}"))
 }
 
-/// What an operation's failure is to the batch.
-fn failed(fault: Fault) -> TransferError {
-    if HERE.contains(&fault.code) { local(fault) } else { TransferError::PeerGone }
+/// Classifies a failed operation as a local error or a peer failure.
+fn classify_error(error: UcxError) -> TransferError {
+    if LOCAL_ERROR_CODES.contains(&error.code) { local_error(error) } else { TransferError::PeerDisconnected }
 }
 
-/// UCX's options, by the names of its variables without `UCX_`. Without the second no lane over shared memory takes an
-/// endpoint whose peer may fail.
+/// UCX options, without the `UCX_` prefix. Shared-memory transports need `MM_ERROR_HANDLING` to
+/// accept endpoints with peer error handling.
 fn options(config: &UcxConfig) -> [(&'static str, &str); 3] {
-    [("TLS", config.lanes.as_deref().unwrap_or(LANES)), ("MM_ERROR_HANDLING", "y"), ("MM_SEG_SIZE", PIECE_BYTES)]
+    [("TLS", config.transports.as_deref().unwrap_or(DEFAULT_TRANSPORTS)), ("MM_ERROR_HANDLING", "y"), ("MM_SEG_SIZE", SHM_SEGMENT_BYTES)]
 }
 
-impl Ucx {
-    /// Loads UCX. `Unsupported` says why there is none; peers find its control connection at `control`; `machine` names
-    /// this boot of this machine.
+impl UcxTransport {
+    /// Loads UCX, or fails with `Unsupported`. `control` is the advertised control address.
     pub(crate) fn start(
         host: &Arc<Host>,
         config: &UcxConfig,
         control: SocketAddr,
-        machine: &str,
+        boot_id: &str,
     ) -> Result<Self, TransferError> {
         let quiet = std::env::var_os("UCX_LOG_LEVEL").is_none();
         let library = Library::load(config.library.as_deref(), quiet);
         let library = library.map_err(|error| TransferError::Unsupported(error.to_string()))?;
-        let context = Context::open(&library, &options(config)).map_err(local)?;
-        let machine = if config.one_sided { String::new() } else { machine.to_owned() };
-        let ucx = Self { node: Arc::new(Node { known: Mutex::default(), context }), control, machine };
-        if let Some(probe) = host.region(PROBE) {
-            ucx.register(PROBE, &probe)?;
+        let context = Context::open(&library, &options(config)).map_err(local_error)?;
+        let boot_id = if config.one_sided { String::new() } else { boot_id.to_owned() };
+        let ucx = Self { backend: Arc::new(UcxBackend { regions: Mutex::default(), context }), control, boot_id };
+        if let Some(probe) = host.region(PROBE_REGION) {
+            ucx.register(PROBE_REGION, &probe)?;
         }
         Ok(ucx)
     }
 
-    /// The library's version.
     pub(crate) fn version(&self) -> String {
-        self.node.context.library().version().to_string()
+        self.backend.context.library().version().to_string()
     }
 
-    /// What peers' connections open their ways with.
-    pub(crate) fn lanes(&self) -> Arc<dyn Lanes> {
-        Arc::clone(&self.node) as Arc<dyn Lanes>
-    }
-}
-
-impl Node {
-    fn known(&self) -> MutexGuard<'_, Vec<Known>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The registration of a region, if it has one. Without it UCX registers by itself where a lane needs that.
-    fn memory(&self, region: &Region) -> Option<Arc<Memory>> {
-        self.known().iter().find(|known| known.region.same(region)).map(|known| Arc::clone(&known.memory))
-    }
-
-    /// How a peer reaches a region.
-    fn window(&self, id: RegionId) -> Option<Window> {
-        let known = self.known();
-        let Known { memory, region, .. } = known.iter().find(|known| known.id == id)?;
-        Some(Window { base: region.base() as u64, key: memory.key().ok()? })
+    pub(crate) fn server_backend(&self) -> Arc<dyn ServerBackend> {
+        Arc::clone(&self.backend) as Arc<dyn ServerBackend>
     }
 }
 
-impl Transport for Ucx {
+impl UcxBackend {
+    fn regions(&self) -> MutexGuard<'_, Vec<RegisteredRegion>> {
+        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the region's registration, if any. UCX registers other memory on demand.
+    fn registration(&self, region: &Region) -> Option<Arc<MemoryRegistration>> {
+        self.regions().iter().find(|entry| entry.region.ptr_eq(region)).map(|entry| Arc::clone(&entry.memory))
+    }
+
+    fn window(&self, id: RegionId) -> Option<RmaWindow> {
+        let regions = self.regions();
+        let RegisteredRegion { memory, region, .. } = regions.iter().find(|entry| entry.id == id)?;
+        Some(RmaWindow { base: region.base() as u64, key: memory.pack_rkey().ok()? })
+    }
+}
+
+impl Transport for UcxTransport {
     fn kind(&self) -> TransportKind {
         TransportKind::Ucx
     }
 
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
-        // SAFETY: `Known` keeps the mapping until the registration is dropped, and each worker holds the node, which keeps
-        // both.
-        let memory = unsafe { self.node.context.register(region.base(), region.len()) }.map_err(local)?;
-        self.node.known().push(Known { id, memory: Arc::new(memory), region: region.clone() });
+        // SAFETY: `RegisteredRegion` keeps the mapping alive until it is deregistered, and every
+        // worker holds the backend that owns both.
+        let memory = unsafe { self.backend.context.register(region.base(), region.len()) }.map_err(local_error)?;
+        self.backend.regions().push(RegisteredRegion { id, memory: Arc::new(memory), region: region.clone() });
         Ok(())
     }
 
-    fn offer(&self, region: RegionId) -> Option<Offer> {
-        let (window, probe) = (self.node.window(region)?, self.node.window(PROBE)?);
-        let reach = Reach { control: self.control, window, probe };
-        Some(Offer { kind: TransportKind::Ucx, address: reach.to_string() })
+    fn offer(&self, region: RegionId) -> Option<TransportOffer> {
+        let (window, probe) = (self.backend.window(region)?, self.backend.window(PROBE_REGION)?);
+        let ucx_address = UcxAddress { control: self.control, window, probe };
+        Some(TransportOffer { kind: TransportKind::Ucx, address: ucx_address.to_string() })
     }
 
-    fn connect(&self, peer: &Descriptor) -> Result<Session, TransferError> {
-        let reach = peer.address(TransportKind::Ucx).and_then(|address| address.parse::<Reach>().ok());
-        let reach = reach.ok_or_else(|| TransferError::Unreachable("the peer offers no UCX".to_owned()))?;
-        let windows = [(peer.region, peer.len, reach.window), (PROBE, PROBE_BYTES as u64, reach.probe)];
-        let (node, control, door) = (Arc::clone(&self.node), reach.control, peer.door);
-        let messages = !self.machine.is_empty() && peer.machine == self.machine;
-        Session::start_on(TransportKind::Ucx, peer.host, move || UcxWire::new(node, control, door, windows, messages))
+    fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
+        let ucx_address = peer.address(TransportKind::Ucx).and_then(|address| address.parse::<UcxAddress>().ok());
+        let ucx_address = ucx_address.ok_or_else(|| TransferError::Unreachable("peer does not offer UCX".to_owned()))?;
+        let windows = [(peer.region, peer.len, ucx_address.window), (PROBE_REGION, PROBE_BYTES as u64, ucx_address.probe)];
+        let (backend, control, connect_token) = (Arc::clone(&self.backend), ucx_address.control, peer.connect_token);
+        let use_messages = !self.boot_id.is_empty() && peer.boot_id == self.boot_id;
+        Session::start_with(TransportKind::Ucx, peer.host, move || UcxClient::new(backend, control, connect_token, windows, use_messages))
     }
 }

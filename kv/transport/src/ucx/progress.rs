@@ -1,7 +1,6 @@
-//! How a thread drives its worker: it spins for a moment after each event, then sleeps until the next.
+//! Adaptive UCX worker polling: spin briefly after each event, then sleep until the next.
 //!
-//! Called by the serving side's threads and by sessions. A peer answers within a microsecond while both spin, and an idle worker
-//! costs nothing.
+//! Latency is about a microsecond while both peers spin, and an idle worker uses no CPU.
 
 use std::os::fd::BorrowedFd;
 use std::thread;
@@ -11,56 +10,52 @@ use rustix::event::PollFlags;
 use ucx_sys::Worker;
 
 use super::super::error::TransferError;
-use crate::poll::Bounds;
-use crate::poll::SPIN;
+use crate::poll::WaitContext;
+use crate::poll::SPIN_DURATION;
 use crate::poll::wait_any;
-use super::local;
+use super::local_error;
 
-/// What one turn was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn {
-    /// The worker did something.
-    Worked,
-    /// There was nothing to do, this time.
+pub(super) enum PollOutcome {
+    Progressed,
     Idle,
-    /// The thread slept, and something woke it.
+    /// The thread slept and was woken.
     Slept,
 }
 
-/// One thread's memory of when there was work last.
 #[derive(Debug)]
-pub(super) struct Pace {
-    busy: Instant,
+pub(super) struct WorkerPoller {
+    last_active: Instant,
 }
 
-impl Pace {
+impl WorkerPoller {
     pub(super) fn new() -> Self {
-        Self { busy: Instant::now() }
+        Self { last_active: Instant::now() }
     }
 
-    /// Lets the worker do what there is. Sleeps when there has been nothing for a while, until the worker or one of `others`
-    /// wakes it or the bounds end it.
-    pub(super) fn turn(
+    /// Progresses the worker once. After the spin period, sleeps until the worker or one of
+    /// `extra_fds` is ready, or `wait` expires or is canceled.
+    pub(super) fn poll(
         &mut self,
         worker: &Worker,
-        others: &[BorrowedFd<'_>],
-        bounds: &impl Bounds,
-    ) -> Result<Turn, TransferError> {
+        extra_fds: &[BorrowedFd<'_>],
+        wait: &impl WaitContext,
+    ) -> Result<PollOutcome, TransferError> {
         if worker.progress() {
-            self.busy = Instant::now();
-            return Ok(Turn::Worked);
+            self.last_active = Instant::now();
+            return Ok(PollOutcome::Progressed);
         }
-        if self.busy.elapsed() < SPIN {
-            // Where the peer shares this core, it is the one that must run.
+        if self.last_active.elapsed() < SPIN_DURATION {
+            // The peer may share this core.
             thread::yield_now();
-            return Ok(Turn::Idle);
+            return Ok(PollOutcome::Idle);
         }
-        if !worker.arm().map_err(local)? {
-            return Ok(Turn::Idle);
+        if !worker.arm().map_err(local_error)? {
+            return Ok(PollOutcome::Idle);
         }
-        let fds: Vec<BorrowedFd<'_>> = std::iter::once(worker.event()).chain(others.iter().copied()).collect();
-        wait_any(&fds, PollFlags::IN, bounds)?;
-        self.busy = Instant::now();
-        Ok(Turn::Slept)
+        let fds: Vec<BorrowedFd<'_>> = std::iter::once(worker.event_fd()).chain(extra_fds.iter().copied()).collect();
+        wait_any(&fds, PollFlags::IN, wait)?;
+        self.last_active = Instant::now();
+        Ok(PollOutcome::Slept)
     }
 }

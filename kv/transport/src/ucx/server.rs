@@ -1,8 +1,7 @@
-//! The serving side: a worker for each peer's connection, driven by the thread that serves the connection.
+//! Server-side UCX workers, each driven by its connection's thread.
 //!
-//! Called by the serving side's threads. A peer has a worker of its own because UCX keeps what it owes to a dead peer for
-//! ever: it would spin and grow. Here all of that, and whatever the peer's last writes still wanted, goes with the
-//! connection. Never: touches memory by itself; the peer's operations do, inside UCX.
+//! UCX never discards operations pending for a dead peer, so a shared worker would spin and leak. A
+//! per-connection worker is destroyed together with that state and any late writes.
 
 use std::os::fd::BorrowedFd;
 use std::rc::Rc;
@@ -11,125 +10,126 @@ use std::sync::Arc;
 use ucx_sys::Endpoint;
 use ucx_sys::Worker;
 
-use super::super::error::Refusal;
+use super::super::error::PeerRejection;
 use super::super::error::TransferError;
-use super::super::host::Serving;
-use crate::server_backend::Job;
-use crate::server_backend::Lane;
-use crate::server_backend::Lanes;
+use super::super::host::ServerWaitContext;
+use crate::server_backend::MessageTransfer;
+use crate::server_backend::PeerWorker;
+use crate::server_backend::ServerBackend;
 use super::super::region::RegionGuard;
-use crate::poll::Bounds;
-use crate::poll::readable;
-use super::Node;
-use super::failed;
-use super::local;
-use super::active_message::Inbox;
+use crate::poll::WaitContext;
+use crate::poll::is_readable;
+use super::UcxBackend;
+use super::classify_error;
+use super::local_error;
+use super::active_message::MessageReceiver;
 use super::active_message::send_pages;
-use super::progress::Pace;
-use super::progress::Turn;
+use super::progress::WorkerPoller;
+use super::progress::PollOutcome;
 
-/// Turns with work between two looks at the connection.
-const LOOK_EVERY: usize = 16;
+/// Worker polls between checks of the control connection.
+const CHECK_INTERVAL_STEPS: usize = 16;
 
-impl Lanes for Node {
-    fn open(self: Arc<Self>, peer: &[u8]) -> Result<Box<dyn Lane>, TransferError> {
-        let (worker, inbox) = (Worker::new(&self.context).map_err(local)?, Rc::<Inbox>::default());
-        let taken = Rc::clone(&inbox);
-        worker.on_message(move |header, bytes| taken.take(header, bytes)).map_err(local)?;
-        let endpoint = match peer.is_empty() {
+impl ServerBackend for UcxBackend {
+    fn open_worker(self: Arc<Self>, peer_address: &[u8]) -> Result<Box<dyn PeerWorker>, TransferError> {
+        let (worker, receiver) = (Worker::new(&self.context).map_err(local_error)?, Rc::<MessageReceiver>::default());
+        let handler = Rc::clone(&receiver);
+        worker.on_message(move |header, bytes| handler.handle_message(header, bytes)).map_err(local_error)?;
+        let endpoint = match peer_address.is_empty() {
             true => None,
-            // SAFETY: it came from a process that knows the door token, so from one that the authenticated link leads to.
-            false => Some(unsafe { worker.connect(peer) }.map_err(local)?),
+            // SAFETY: the sender presented the connect token, which it obtained over the
+            // authenticated link.
+            false => Some(unsafe { worker.connect(peer_address) }.map_err(local_error)?),
         };
-        let address = worker.address().map_err(local)?;
-        Ok(Box::new(Served { endpoint, worker, inbox, address, _node: self }))
+        let address = worker.address().map_err(local_error)?;
+        Ok(Box::new(UcxPeerWorker { endpoint, worker, receiver, address, _backend: self }))
     }
 }
 
-/// One peer's worker. It goes before the memory that it may touch, which the node keeps.
-struct Served {
-    /// The way to a peer that wants messages.
+/// Field order matters: the worker is dropped before the backend that owns the registered memory.
+struct UcxPeerWorker {
+    /// Present only when the peer uses active messages.
     endpoint: Option<Endpoint>,
     worker: Worker,
-    inbox: Rc<Inbox>,
+    receiver: Rc<MessageReceiver>,
     address: Vec<u8>,
-    _node: Arc<Node>,
+    _backend: Arc<UcxBackend>,
 }
 
-impl Served {
-    /// One turn; the peer says nothing meanwhile but by its end.
-    fn turn(&self, job: &Job<'_>, pace: &mut Pace, steps: &mut usize) -> Result<(), TransferError> {
-        match pace.turn(&self.worker, &[job.fd], job.bounds)? {
-            Turn::Slept => look(job),
-            Turn::Worked | Turn::Idle => step(job, steps),
+impl UcxPeerWorker {
+    fn poll_worker(&self, transfer: &MessageTransfer<'_>, poller: &mut WorkerPoller, steps: &mut usize) -> Result<(), TransferError> {
+        match poller.poll(&self.worker, &[transfer.fd], transfer.wait)? {
+            PollOutcome::Slept => check_liveness(transfer),
+            PollOutcome::Progressed | PollOutcome::Idle => check_periodically(transfer, steps),
         }
     }
 }
 
-fn step(job: &Job<'_>, steps: &mut usize) -> Result<(), TransferError> {
+fn check_periodically(transfer: &MessageTransfer<'_>, steps: &mut usize) -> Result<(), TransferError> {
     *steps += 1;
-    if steps.is_multiple_of(LOOK_EVERY) { look(job) } else { Ok(()) }
+    if steps.is_multiple_of(CHECK_INTERVAL_STEPS) { check_liveness(transfer) } else { Ok(()) }
 }
 
-fn look(job: &Job<'_>) -> Result<(), TransferError> {
-    job.bounds.halted()?;
-    (job.alive)()?;
-    if readable(job.fd) { Err(TransferError::PeerGone) } else { Ok(()) }
+fn check_liveness(transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
+    transfer.wait.check_active()?;
+    (transfer.check_lease)()?;
+    if is_readable(transfer.fd) { Err(TransferError::PeerDisconnected) } else { Ok(()) }
 }
 
-impl Lane for Served {
+impl PeerWorker for UcxPeerWorker {
     fn address(&self) -> &[u8] {
         &self.address
     }
 
-    fn until_readable(&self, fd: BorrowedFd<'_>, bounds: &Serving<'_>) -> Result<(), TransferError> {
-        let (mut pace, mut worked) = (Pace::new(), 0_usize);
+    fn progress_until_readable(&self, fd: BorrowedFd<'_>, wait: &ServerWaitContext<'_>) -> Result<(), TransferError> {
+        let (mut poller, mut busy_polls) = (WorkerPoller::new(), 0_usize);
         loop {
-            // A look costs a call of the kernel, more than a page in shared memory.
-            if worked.is_multiple_of(LOOK_EVERY) {
-                bounds.halted()?;
-                if readable(fd) {
+            // Polling the socket is a syscall, which costs more than copying a page through shared
+            // memory.
+            if busy_polls.is_multiple_of(CHECK_INTERVAL_STEPS) {
+                wait.check_active()?;
+                if is_readable(fd) {
                     return Ok(());
                 }
             }
-            match pace.turn(&self.worker, &[fd], bounds)? {
-                Turn::Worked => worked += 1,
-                Turn::Idle | Turn::Slept => worked = 0,
+            match poller.poll(&self.worker, &[fd], wait)? {
+                PollOutcome::Progressed => busy_polls += 1,
+                PollOutcome::Idle | PollOutcome::Slept => busy_polls = 0,
             }
         }
     }
 
-    fn send(&self, job: &Job<'_>) -> Result<(), TransferError> {
-        let endpoint = self.endpoint.as_ref().ok_or(TransferError::Refused(Refusal::NotOffered))?;
-        let (mut pace, mut steps) = (Pace::new(), 0);
-        send_pages(endpoint, job.region, job.pages, |blocked| {
+    fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
+        let endpoint = self.endpoint.as_ref().ok_or(TransferError::Rejected(PeerRejection::NotOffered))?;
+        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
+        send_pages(endpoint, transfer.region, transfer.pages, |blocked| {
             if !blocked {
-                return step(job, &mut steps);
+                return check_periodically(transfer, &mut steps);
             }
-            endpoint.alive().map_err(failed)?;
-            self.turn(job, &mut pace, &mut steps)
+            endpoint.check_connected().map_err(classify_error)?;
+            self.poll_worker(transfer, &mut poller, &mut steps)
         })?;
-        // The lane gives its last messages away by its turns, which `until_readable` makes.
+        // `progress_until_readable` flushes any messages that UCX has buffered.
         Ok(())
     }
 
-    fn expect(&self, job: &Job<'_>, guard: RegionGuard) {
-        self.inbox.expect(guard, job.pages.to_vec(), job.checksums.clone());
+    fn start_receive(&self, transfer: &MessageTransfer<'_>, guard: RegionGuard) {
+        self.receiver.start_receive(guard, transfer.pages.to_vec(), transfer.checksums.clone());
     }
 
-    fn take(&self, job: &Job<'_>) -> Result<(), TransferError> {
-        let (mut pace, mut steps) = (Pace::new(), 0);
+    fn finish_receive(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
+        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
         let outcome = loop {
-            match self.inbox.good() {
+            match self.receiver.status() {
                 Ok((_, true)) => break Ok(()),
                 Ok(_) => {}
                 Err(error) => break Err(error),
             }
-            if let Err(error) = self.turn(job, &mut pace, &mut steps) {
+            if let Err(error) = self.poll_worker(transfer, &mut poller, &mut steps) {
                 break Err(error);
             }
         };
-        self.inbox.close();
+        self.receiver.close();
         outcome
     }
 }

@@ -1,62 +1,62 @@
-//! The plan of a batch and the text of an offer: what is written is read back, and no text makes the reader fall.
+//! Property tests for RMA planning and UCX address parsing.
 
 use proptest::prelude::*;
 
 use super::super::batch::Page;
-use super::address::Reach;
-use super::address::Window;
-use super::rma_plan::pieces;
+use super::address::UcxAddress;
+use super::address::RmaWindow;
+use super::rma_plan::rma_segments;
 
-fn window() -> impl Strategy<Value = Window> {
-    (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60)).prop_map(|(base, key)| Window { base, key })
+fn window() -> impl Strategy<Value = RmaWindow> {
+    (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60)).prop_map(|(base, key)| RmaWindow { base, key })
 }
 
 proptest! {
     #[test]
-    fn pieces_cover_every_byte_once_and_lie_together(
+    fn rma_segments_are_contiguous_and_cover_every_byte_once(
         steps in prop::collection::vec((any::<bool>(), 1_u32..3_000_000), 0..40),
     ) {
-        let (mut at, mut pages) = (0_u64, Vec::new());
+        let (mut offset, mut pages) = (0_u64, Vec::new());
         for (gap, len) in steps {
-            at += if gap { 4_096 } else { 0 };
-            pages.push(Page { local: at, remote: at + 77, len });
-            at += u64::from(len);
+            offset += if gap { 4_096 } else { 0 };
+            pages.push(Page { local: offset, remote: offset + 77, len });
+            offset += u64::from(len);
         }
-        let mut done: Vec<u32> = vec![0; pages.len()];
-        for piece in pieces(&pages) {
-            prop_assert!(piece.bytes > 0 && piece.bytes <= 1 << 20);
-            let first = piece.pages.start;
-            if piece.pages.len() == 1 {
-                prop_assert_eq!(done[first], piece.skip);
-                done[first] += piece.bytes;
-                prop_assert_eq!(piece.ends_page, done[first] == pages[first].len);
+        let mut covered: Vec<u32> = vec![0; pages.len()];
+        for segment in rma_segments(&pages) {
+            prop_assert!(segment.bytes > 0 && segment.bytes <= 1 << 20);
+            let first = segment.pages.start;
+            if segment.pages.len() == 1 {
+                prop_assert_eq!(covered[first], segment.page_offset);
+                covered[first] += segment.bytes;
+                prop_assert_eq!(segment.ends_page, covered[first] == pages[first].len);
                 continue;
             }
-            prop_assert!(piece.skip == 0 && piece.ends_page);
-            let last = pages[piece.pages.end - 1];
-            prop_assert_eq!(last.local + u64::from(last.len) - pages[first].local, u64::from(piece.bytes));
-            piece.pages.for_each(|page| done[page] += pages[page].len);
+            prop_assert!(segment.page_offset == 0 && segment.ends_page);
+            let last = pages[segment.pages.end - 1];
+            prop_assert_eq!(last.local + u64::from(last.len) - pages[first].local, u64::from(segment.bytes));
+            segment.pages.for_each(|page| covered[page] += pages[page].len);
         }
-        prop_assert!(done.iter().zip(&pages).all(|(done, page)| *done == page.len));
+        prop_assert!(covered.iter().zip(&pages).all(|(covered, page)| *covered == page.len));
     }
 
     #[test]
-    fn an_offer_is_read_back(
+    fn address_round_trips(
         port: u16,
         window in window(),
         probe in window(),
         cut: prop::sample::Index,
     ) {
-        let reach = Reach { control: ([10, 0, 0, 7], port).into(), window, probe };
-        let text = reach.to_string();
+        let address = UcxAddress { control: ([10, 0, 0, 7], port).into(), window, probe };
+        let text = address.to_string();
         prop_assert!(text.len() < 400);
         let cut = &text[..cut.index(text.len())];
-        prop_assert!(cut.parse::<Reach>().as_ref() != Ok(&reach));
-        prop_assert_eq!(text.parse::<Reach>(), Ok(reach));
+        prop_assert!(cut.parse::<UcxAddress>().as_ref() != Ok(&address));
+        prop_assert_eq!(text.parse::<UcxAddress>(), Ok(address));
     }
 
     #[test]
-    fn no_text_makes_the_reader_fall(text in "[0-9a-f:./\u{e9}]{0,80}") {
-        let _read = text.parse::<Reach>();
+    fn address_parser_never_panics(text in "[0-9a-f:./\u{e9}]{0,80}") {
+        let _result = text.parse::<UcxAddress>();
     }
 }

@@ -1,9 +1,7 @@
-//! A session's side of a batch whose pages travel as messages: what is asked and answered on the control connection,
-//! and the messages meanwhile.
+//! Client side of a two-sided (active message) transfer.
 //!
-//! Called by the wire, on its thread. The owner of the region says yes, then pages travel, then the owner says how it ended:
-//! as with the transport `tcp`, with messages in place of the stream. On return this side touches its pages no more; after an
-//! error the caller drops the link.
+//! The control flow matches `tcp`: the server authorizes the request, the pages are sent, and the
+//! server reports the final status. The caller must drop the connection after a mid-transfer error.
 
 use std::os::fd::AsFd;
 
@@ -13,126 +11,123 @@ use super::super::batch::Direction;
 use super::super::error::TransferError;
 use crate::protocol::Op;
 use crate::protocol::Request;
-use super::super::tcp::answered;
-use super::super::tcp::request;
-use super::super::transfer::Progress;
-use crate::poll::Bounds;
-use crate::poll::hung_up;
-use crate::poll::readable;
+use super::super::tcp::read_response;
+use super::super::tcp::build_request;
+use super::super::transfer::TransferProgress;
+use crate::poll::WaitContext;
+use crate::poll::is_closed;
+use crate::poll::is_readable;
 use crate::poll::send;
-use super::failed;
+use super::classify_error;
 use super::active_message::send_pages;
-use super::progress::Pace;
-use super::progress::Turn;
-use super::client::LOOK_EVERY;
-use super::client::Link;
+use super::progress::WorkerPoller;
+use super::progress::PollOutcome;
+use super::client::CHECK_INTERVAL_STEPS;
+use super::client::UcxConnection;
 
-/// A batch on its way.
-pub(super) struct Talk<'a> {
+pub(super) struct TwoSidedTransfer<'a> {
     pub(super) batch: &'a Batch,
-    pub(super) progress: &'a Progress,
-    pub(super) link: &'a Link,
+    pub(super) progress: &'a TransferProgress,
+    pub(super) connection: &'a UcxConnection,
 }
 
-/// Whether the owner said no before anything began, or something failed on the way.
-pub(super) enum Failed {
-    /// The link is as it was.
-    Before(TransferError),
-    /// The link must go.
-    OnTheWay(TransferError),
+pub(super) enum TwoSidedError {
+    /// Failed before any page was sent. The connection may be reusable.
+    Setup(TransferError),
+    /// Failed mid-transfer. The connection must be dropped.
+    InFlight(TransferError),
 }
 
-impl Talk<'_> {
-    /// Moves the batch.
-    pub(super) fn run(&self) -> Result<(), Failed> {
+impl TwoSidedTransfer<'_> {
+    pub(super) fn run(&self) -> Result<(), TwoSidedError> {
         let local: Vec<(u64, u32)> = self.batch.pages.iter().map(|page| (page.local, page.len)).collect();
-        let pull = self.batch.direction == Direction::Pull;
-        let (op, theirs) = match pull {
-            true => (Op::LanePull, Checksums::None),
-            false => (Op::LanePush, self.batch.checksums.clone()),
+        let is_pull = self.batch.direction == Direction::Pull;
+        let (op, remote_checksums) = match is_pull {
+            true => (Op::MessagePull, Checksums::None),
+            false => (Op::MessagePush, self.batch.checksums.clone()),
         };
-        if pull {
-            let guard = self.batch.local.lock_destination(&local, || self.progress.halted()).map_err(Failed::Before)?;
-            self.link.inbox.expect(guard, local.clone(), self.batch.checksums.clone());
+        if is_pull {
+            let guard = self.batch.local.lock_destination(&local, || self.progress.check_active()).map_err(TwoSidedError::Setup)?;
+            self.connection.receiver.start_receive(guard, local.clone(), self.batch.checksums.clone());
         }
-        let outcome = self.ask(op, theirs).map_err(Failed::Before).and_then(|()| {
-            let moved = if pull { self.pull() } else { self.push(&local) };
-            moved.map_err(Failed::OnTheWay)
+        let outcome = self.authorize(op, remote_checksums).map_err(TwoSidedError::Setup).and_then(|()| {
+            let result = if is_pull { self.pull() } else { self.push(&local) };
+            result.map_err(TwoSidedError::InFlight)
         });
-        self.link.inbox.close();
+        self.connection.receiver.close();
         outcome
     }
 
-    fn ask(&self, op: Op, checksums: Checksums) -> Result<(), TransferError> {
-        let ask = Request { checksums, ..request(op, self.batch, self.progress.until()) };
-        send(self.link.socket.as_fd(), &ask.encode(), self.progress)?;
-        answered(&self.link.socket, self.progress).map(drop)
+    fn authorize(&self, op: Op, checksums: Checksums) -> Result<(), TransferError> {
+        let message = Request { checksums, ..build_request(op, self.batch, self.progress.deadline()) };
+        send(self.connection.socket.as_fd(), &message.encode(), self.progress)?;
+        read_response(&self.connection.socket, self.progress).map(drop)
     }
 
     fn pull(&self) -> Result<(), TransferError> {
-        let (mut pace, mut steps, mut known, mut ended) = (Pace::new(), 0, 0, false);
+        let (mut poller, mut steps, mut reported, mut server_done) = (WorkerPoller::new(), 0, 0, false);
         loop {
-            let (good, all) = self.link.inbox.good()?;
-            if good > known {
-                self.progress.advance(good);
-                known = good;
+            let (verified, complete) = self.connection.receiver.status()?;
+            if verified > reported {
+                self.progress.advance(verified);
+                reported = verified;
             }
-            if all {
-                // Only now does the owner's last word count: the lease ran while the bytes were read.
-                return if ended { Ok(()) } else { answered(&self.link.socket, self.progress).map(drop) };
+            if complete {
+                // The final response confirms that the lease was valid while the pages were read.
+                return if server_done { Ok(()) } else { read_response(&self.connection.socket, self.progress).map(drop) };
             }
-            if self.turn(&mut pace, &mut steps, !ended)? && readable(self.link.socket.as_fd()) {
-                // The end, whose messages are on their way, or a no.
-                answered(&self.link.socket, self.progress)?;
-                ended = true;
+            if self.poll_worker(&mut poller, &mut steps, !server_done)? && is_readable(self.connection.socket.as_fd()) {
+                // Either an error, or a final response that overtook the last messages.
+                read_response(&self.connection.socket, self.progress)?;
+                server_done = true;
             }
         }
     }
 
     fn push(&self, local: &[(u64, u32)]) -> Result<(), TransferError> {
-        let (mut pace, mut steps) = (Pace::new(), 0);
-        let socket = self.link.socket.as_fd();
-        send_pages(&self.link.endpoint, &self.batch.local, local, |blocked| {
-            let slept = if blocked { self.turn(&mut pace, &mut steps, true)? } else { self.step(&mut steps)? };
-            if slept && readable(socket) {
-                // A word before the end is a no.
-                return answered(&self.link.socket, self.progress).and(Err(TransferError::PeerGone));
+        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
+        let socket = self.connection.socket.as_fd();
+        send_pages(&self.connection.endpoint, &self.batch.local, local, |blocked| {
+            let check_socket = if blocked { self.poll_worker(&mut poller, &mut steps, true)? } else { self.check_periodically(&mut steps)? };
+            if check_socket && is_readable(socket) {
+                // An early response reports an error.
+                return read_response(&self.connection.socket, self.progress).and(Err(TransferError::PeerDisconnected));
             }
             Ok(())
         })?;
         loop {
-            if readable(socket) {
-                answered(&self.link.socket, self.progress)?;
+            if is_readable(socket) {
+                read_response(&self.connection.socket, self.progress)?;
                 self.progress.advance(self.batch.pages.len());
                 return Ok(());
             }
-            // What UCX has not sent yet is sent by its turns.
-            self.turn(&mut pace, &mut steps, true)?;
+            // Progress the worker to flush buffered messages.
+            self.poll_worker(&mut poller, &mut steps, true)?;
         }
     }
 
-    /// One turn of the worker; with `listen` also a word of the owner ends a sleep. True when it is time to look at the
-    /// connection.
-    fn turn(&self, pace: &mut Pace, steps: &mut usize, listen: bool) -> Result<bool, TransferError> {
-        let socket = [self.link.socket.as_fd()];
-        let others = if listen { &socket[..] } else { &[] };
-        match pace.turn(&self.link.worker, others, self.progress)? {
-            Turn::Slept => self.look().map(|()| true),
-            Turn::Worked | Turn::Idle => self.step(steps),
+    /// Polls the worker once. With `watch_socket`, control messages also wake the thread. Returns
+    /// `true` when the caller should check the control socket.
+    fn poll_worker(&self, poller: &mut WorkerPoller, steps: &mut usize, watch_socket: bool) -> Result<bool, TransferError> {
+        let socket = [self.connection.socket.as_fd()];
+        let extra_fds = if watch_socket { &socket[..] } else { &[] };
+        match poller.poll(&self.connection.worker, extra_fds, self.progress)? {
+            PollOutcome::Slept => self.check_liveness().map(|()| true),
+            PollOutcome::Progressed | PollOutcome::Idle => self.check_periodically(steps),
         }
     }
 
-    fn step(&self, steps: &mut usize) -> Result<bool, TransferError> {
+    fn check_periodically(&self, steps: &mut usize) -> Result<bool, TransferError> {
         *steps += 1;
-        if !steps.is_multiple_of(LOOK_EVERY) {
+        if !steps.is_multiple_of(CHECK_INTERVAL_STEPS) {
             return Ok(false);
         }
-        self.look().map(|()| true)
+        self.check_liveness().map(|()| true)
     }
 
-    fn look(&self) -> Result<(), TransferError> {
-        self.progress.halted()?;
-        self.link.endpoint.alive().map_err(failed)?;
-        if hung_up(self.link.socket.as_fd()) { Err(TransferError::PeerGone) } else { Ok(()) }
+    fn check_liveness(&self) -> Result<(), TransferError> {
+        self.progress.check_active()?;
+        self.connection.endpoint.check_connected().map_err(classify_error)?;
+        if is_closed(self.connection.socket.as_fd()) { Err(TransferError::PeerDisconnected) } else { Ok(()) }
     }
 }

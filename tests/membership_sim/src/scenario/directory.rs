@@ -1,4 +1,4 @@
-//! Directories at size: many nodes that each offer many models, one of which changes.
+//! Directory scenario: record propagation with many nodes and many models per node.
 
 use std::collections::BTreeMap;
 
@@ -9,77 +9,76 @@ use starling_cluster::discovery::NodeRecord;
 use starling_ids::EndpointName;
 use starling_ids::ModelId;
 
-use super::Figure;
-use super::Options;
-use super::Outcome;
+use super::Measurement;
+use super::ScenarioOptions;
+use super::ScenarioOutcome;
 use crate::MS;
 use crate::Micros;
 use crate::SECOND;
 use crate::World;
 use crate::seconds;
 
-/// Models on each node.
-const MODELS: usize = 20;
-const STEP: Micros = 10 * MS;
+const MODELS_PER_NODE: usize = 20;
+const POLL_INTERVAL: Micros = 10 * MS;
 
-pub(super) fn directory(options: &Options) -> Outcome {
-    let mut world = options.settled();
+pub(super) fn directory(options: &ScenarioOptions) -> ScenarioOutcome {
+    let mut world = options.converged_world();
     for slot in 0..options.nodes {
-        world.offer(slot, |record| record.instances = (0..MODELS).filter_map(instance).collect());
+        world.start_directory(slot, |record| record.instances = (0..MODELS_PER_NODE).filter_map(instance).collect());
     }
-    let begun = world.mark();
-    let filled = wait(&mut world, |world| world.records_agree());
-    let filling = world.rates(&begun);
-    options.tell(&world, "all hold all records");
-    let filling_bytes = filling.tcp * filled;
+    let start = world.traffic_snapshot();
+    let sync_time = wait_until(&mut world, |world| world.records_converged());
+    let sync_rates = world.rates_since(&start);
+    options.log_progress(&world, "all records replicated");
+    let sync_bytes = sync_rates.tcp * sync_time;
     world.run(20 * SECOND);
-    let (mut small, mut large) = (0.0_f64, 0.0_f64);
+    let (mut label_latency, mut instance_latency) = (0.0_f64, 0.0_f64);
     for round in 0..5 {
-        let slot = world.draw(options.nodes);
-        small = small.max(change(&mut world, options, slot, |record| {
+        let slot = world.random_index(options.nodes);
+        label_latency = label_latency.max(measure_update(&mut world, options, slot, |record| {
             if let Some(instance) = record.instances.first_mut() {
                 instance.labels.insert("load".to_owned(), round.to_string());
             }
         }));
-        large = large.max(change(&mut world, options, slot, |record| {
-            record.instances.extend(instance(MODELS + round));
+        instance_latency = instance_latency.max(measure_update(&mut world, options, slot, |record| {
+            record.instances.extend(instance(MODELS_PER_NODE + round));
         }));
     }
-    options.tell(&world, "all have heard of all changes");
-    let mark = world.mark();
+    options.log_progress(&world, "all changes propagated");
+    let snapshot = world.traffic_snapshot();
     world.run(60 * SECOND);
-    let rest = world.rates(&mark);
-    options.agree(&mut world, "the end");
-    let figures = vec![
-        Figure::at_most("all records everywhere, after all were offered at once", filled, "s", 10.0),
-        Figure::told("TCP sent for that, mean node", filling_bytes / 1e3, "kB"),
-        Figure::at_most("a changed label everywhere, worst of 5", small, "s", 3.0),
-        Figure::at_most("a new instance everywhere, worst of 5", large, "s", 3.0),
-        Figure::told("datagrams sent at rest, mean node", rest.udp, "B/s"),
-        Figure::told("TCP sent at rest, mean node", rest.tcp, "B/s"),
+    let idle_rates = world.rates_since(&snapshot);
+    options.converge(&mut world, "the end");
+    let measurements = vec![
+        Measurement::at_most("initial replication of all records", sync_time, "s", 10.0),
+        Measurement::informational("TCP sent for initial replication, mean per node", sync_bytes / 1e3, "kB"),
+        Measurement::at_most("label change propagation, worst of 5", label_latency, "s", 3.0),
+        Measurement::at_most("new instance propagation, worst of 5", instance_latency, "s", 3.0),
+        Measurement::informational("idle UDP traffic, mean per node", idle_rates.udp, "B/s"),
+        Measurement::informational("idle TCP traffic, mean per node", idle_rates.tcp, "B/s"),
     ];
-    Outcome::of(&mut world, figures)
+    ScenarioOutcome::from_world(&mut world, measurements)
 }
 
-fn change(world: &mut World, options: &Options, slot: usize, how: impl FnOnce(&mut NodeRecord)) -> f64 {
-    let version = world.publish(slot, how);
-    let took = wait(world, |world| world.holders(slot, version) == options.nodes);
+fn measure_update(world: &mut World, options: &ScenarioOptions, slot: usize, update: impl FnOnce(&mut NodeRecord)) -> f64 {
+    let version = world.publish(slot, update);
+    let elapsed = wait_until(world, |world| world.replica_count(slot, version) == options.nodes);
     world.run(5 * SECOND);
-    took
+    elapsed
 }
 
-fn wait(world: &mut World, done: impl Fn(&World) -> bool) -> f64 {
-    let begun = world.now();
+fn wait_until(world: &mut World, done: impl Fn(&World) -> bool) -> f64 {
+    let start = world.now();
     while !done(world) {
-        if world.now() - begun > 60 * SECOND {
+        if world.now() - start > 60 * SECOND {
             return f64::INFINITY;
         }
-        world.run(STEP);
+        world.run(POLL_INTERVAL);
     }
-    seconds(world.now() - begun)
+    seconds(world.now() - start)
 }
 
-/// What a worker says of one model.
+/// Builds a typical worker instance for one model.
 fn instance(model: usize) -> Option<Instance> {
     let endpoint = EndpointName::new(&format!("starling/worker/{model}")).ok()?;
     let labels = [("engine", "embedded"), ("quantization", "q4_1"), ("zone", "eu-west-1a")];

@@ -1,7 +1,5 @@
-//! What is tried, and what is measured: a list of scenarios, each a function from options to figures.
-//!
-//! Called by the command, the table of targets and tests; builds a [`World`] and does things to it. Pure but for the wall clock
-//! of the caller. Each scenario ends with a cluster in which all live nodes agree, or says that they did not.
+//! Scenario options and results. Each scenario drives a [`World`] and must end with converged
+//! views.
 
 mod node_failures;
 mod directory;
@@ -10,143 +8,143 @@ mod joins;
 pub(crate) mod registry;
 mod steady_state;
 
-use super::Delay;
+use super::LatencyModel;
 use super::Micros;
 use super::SECOND;
-use super::Setup;
+use super::WorldConfig;
 use super::World;
 use super::seconds;
 
-/// Virtual time that nodes get to find each other at the beginning of a scenario, and to agree at its end.
-const PATIENCE: Micros = 120 * SECOND;
+/// Virtual time allowed for views to converge.
+const CONVERGENCE_TIMEOUT: Micros = 120 * SECOND;
 
-/// What a scenario is run with.
+/// Parameters of a scenario run.
 #[derive(Debug, Clone, Copy)]
-pub struct Options {
-    /// Nodes.
+pub struct ScenarioOptions {
+    /// Cluster size.
     pub nodes: usize,
-    /// Share of the datagrams lost, 0 to 1.
+    /// Packet loss rate, 0 to 1.
     pub loss: f64,
-    /// Decides everything that is left to chance.
+    /// Seed for all randomness.
     pub seed: u64,
     /// How long the steady scenario lasts, in virtual minutes.
     pub minutes: u64,
-    /// How long packets travel.
-    pub delay: Delay,
-    /// Whether a node that dies takes its machine along.
-    pub machines_die: bool,
+    /// Network latency.
+    pub delay: LatencyModel,
+    /// Whether connections to dead nodes time out instead of being refused.
+    pub host_failures: bool,
     /// Whether progress goes to stderr.
     pub progress: bool,
-    /// Whether false deaths are told one by one.
+    /// Whether to print each false positive.
     pub trace: bool,
 }
 
-impl Options {
+impl ScenarioOptions {
     fn world(&self) -> World {
         let mut world =
-            World::new(Setup { seed: self.seed, loss: self.loss, delay: self.delay, machines_die: self.machines_die });
+            World::new(WorldConfig { seed: self.seed, loss: self.loss, delay: self.delay, host_failures: self.host_failures });
         if self.nodes > 1_000 {
-            world.invariants.patience = 120 * SECOND;
+            world.invariants.convergence_timeout = 120 * SECOND;
         }
         world
     }
 
-    /// A cluster whose nodes started within a second, know each other and have come to rest.
-    fn settled(&self) -> World {
+    /// Starts all nodes within a second and runs until the cluster is converged and idle.
+    fn converged_world(&self) -> World {
         let mut world = self.world();
         world.start_all(self.nodes, SECOND);
-        self.agree(&mut world, "the start");
+        self.converge(&mut world, "the start");
         world.run(5 * SECOND);
         world
     }
 
-    /// Runs until all live nodes agree; that they do not is a breach. Infinite when they did not.
-    fn agree(&self, world: &mut World, after: &str) -> f64 {
-        let took = world.until(PATIENCE, |world| world.views.agreed());
-        if took.is_none() {
-            world.invariants.breach(world.now(), || format!("no agreement {:.0} s after {after}", seconds(PATIENCE)));
+    /// Returns the seconds until convergence. On timeout, records a violation and returns infinity.
+    fn converge(&self, world: &mut World, after: &str) -> f64 {
+        let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged());
+        if elapsed.is_none() {
+            world.invariants.record_violation(world.now(), || format!("not converged {:.0} s after {after}", seconds(CONVERGENCE_TIMEOUT)));
         }
-        took.map_or(f64::INFINITY, seconds)
+        elapsed.map_or(f64::INFINITY, seconds)
     }
 
-    fn tell(&self, world: &World, what: &str) {
+    fn log_progress(&self, world: &World, message: &str) {
         if self.progress {
-            eprintln!("{:>9.1} s of virtual time, {} events: {what}", seconds(world.now()), world.events);
+            eprintln!("{:>9.1} s of virtual time, {} events: {message}", seconds(world.now()), world.events);
         }
     }
 }
 
-impl Default for Options {
+impl Default for ScenarioOptions {
     fn default() -> Self {
-        let delay = Delay::default();
-        Self { nodes: 10, loss: 0.0, seed: 1, minutes: 60, delay, machines_die: false, progress: false, trace: false }
+        let delay = LatencyModel::default();
+        Self { nodes: 10, loss: 0.0, seed: 1, minutes: 60, delay, host_failures: false, progress: false, trace: false }
     }
 }
 
-/// Something measured.
+/// A measured value with an optional target.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Figure {
-    /// Of what.
+pub struct Measurement {
+    /// Label in the report.
     pub name: &'static str,
-    /// How much; infinite for what did not happen in time.
+    /// Measured value; infinite on timeout.
     pub value: f64,
-    /// In which unit.
+    /// Unit of the value; empty for counts.
     pub unit: &'static str,
-    /// The most it may be, where something is expected of it.
+    /// Inclusive upper bound, if any.
     pub target: Option<f64>,
 }
 
-impl Figure {
-    /// One with a target.
+impl Measurement {
+    /// Creates a measurement that must not exceed `target`.
     #[must_use]
     pub fn at_most(name: &'static str, value: f64, unit: &'static str, target: f64) -> Self {
         Self { name, value, unit, target: Some(target) }
     }
 
-    /// One that is only told.
+    /// Creates a measurement without a target.
     #[must_use]
-    pub fn told(name: &'static str, value: f64, unit: &'static str) -> Self {
+    pub fn informational(name: &'static str, value: f64, unit: &'static str) -> Self {
         Self { name, value, unit, target: None }
     }
 
-    /// Whether it is what is expected.
+    /// Whether the target, if any, is met.
     #[must_use]
     pub fn ok(&self) -> bool {
         self.target.is_none_or(|target| self.value <= target)
     }
 }
 
-/// What a scenario came to.
+/// Result of one run.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Outcome {
-    /// What was measured.
-    pub figures: Vec<Figure>,
-    /// Invariants that did not hold, in words.
-    pub broken: Vec<String>,
-    /// Who took whom for dead without reason, in words.
+pub struct ScenarioOutcome {
+    /// Measurements in report order.
+    pub measurements: Vec<Measurement>,
+    /// Descriptions of invariant violations.
+    pub violations: Vec<String>,
+    /// Descriptions of false positives.
     pub log: Vec<String>,
-    /// Virtual time it took.
+    /// Elapsed virtual time.
     pub time: Micros,
-    /// Events it took.
+    /// Number of events processed.
     pub events: u64,
 }
 
-impl Outcome {
+impl ScenarioOutcome {
     /// Whether all targets and all invariants hold.
     #[must_use]
     pub fn ok(&self) -> bool {
-        self.broken.is_empty() && self.figures.iter().all(Figure::ok)
+        self.violations.is_empty() && self.measurements.iter().all(Measurement::ok)
     }
 
-    /// Of a world at its end.
-    pub(super) fn of(world: &mut World, figures: Vec<Figure>) -> Self {
-        world.compare();
-        let (broken, log) = (world.invariants.broken().to_vec(), world.invariants.log().to_vec());
-        Self { figures, broken, log, time: world.now(), events: world.events }
+    /// Runs the final consistency check and collects the results.
+    pub(super) fn from_world(world: &mut World, measurements: Vec<Measurement>) -> Self {
+        world.verify_views();
+        let (violations, log) = (world.invariants.violations().to_vec(), world.invariants.log().to_vec());
+        Self { measurements, violations, log, time: world.now(), events: world.events }
     }
 }
 
-/// Longest time until a death is known everywhere, in seconds, by cluster size.
+/// Target for cluster-wide failure detection, in seconds.
 fn detection_target(nodes: usize) -> f64 {
     match nodes {
         0..=10 => 4.0,
@@ -156,7 +154,7 @@ fn detection_target(nodes: usize) -> f64 {
     }
 }
 
-/// Most bytes a second that a node sends at rest, by cluster size.
+/// Target for idle traffic per node, in bytes per second.
 fn traffic_target(nodes: usize) -> f64 {
     if nodes <= 1_000 { 1_500.0 } else { 2_500.0 }
 }

@@ -1,53 +1,53 @@
-//! Nodes that end: one, half of them, twenty at once, and one in good order.
+//! Node failure scenarios: single and mass crashes, mass restart and graceful leave.
 
-use super::Figure;
-use super::Options;
-use super::Outcome;
-use super::PATIENCE;
+use super::Measurement;
+use super::ScenarioOptions;
+use super::ScenarioOutcome;
+use super::CONVERGENCE_TIMEOUT;
 use super::detection_target;
 use crate::MS;
 use crate::SECOND;
 use crate::seconds;
 
-pub(super) fn kill(options: &Options) -> Outcome {
-    let mut world = options.settled();
-    let (mut down, mut back) = (0.0_f64, 0.0_f64);
+pub(super) fn kill(options: &ScenarioOptions) -> ScenarioOutcome {
+    let mut world = options.converged_world();
+    let (mut detection_time, mut rejoin_time) = (0.0_f64, 0.0_f64);
     for round in 0..5 {
         let victim = (options.nodes / 2 + round) % options.nodes;
         world.kill(victim);
-        let took = world.until(PATIENCE, |world| world.views.listed_by(victim) == 0);
-        down = down.max(took.map_or(f64::INFINITY, seconds));
-        options.agree(&mut world, "a kill");
+        let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.listed_by(victim) == 0);
+        detection_time = detection_time.max(elapsed.map_or(f64::INFINITY, seconds));
+        options.converge(&mut world, "a kill");
         world.run(2 * SECOND);
         world.start(victim);
-        back = back.max(options.agree(&mut world, "a restart"));
+        rejoin_time = rejoin_time.max(options.converge(&mut world, "a restart"));
         world.run(3 * SECOND);
     }
-    let figures = vec![
-        Figure::at_most("killed node down everywhere, worst of 5", down, "s", detection_target(options.nodes)),
-        Figure::told("and back everywhere after its start", back, "s"),
-        Figure::told("false deaths", world.invariants.false_deaths() as f64, ""),
+    let measurements = vec![
+        Measurement::at_most("cluster-wide failure detection, worst of 5", detection_time, "s", detection_target(options.nodes)),
+        Measurement::informational("convergence after restart", rejoin_time, "s"),
+        Measurement::informational("false positives", world.invariants.false_positives() as f64, ""),
     ];
-    Outcome::of(&mut world, figures)
+    ScenarioOutcome::from_world(&mut world, measurements)
 }
 
-pub(super) fn half(options: &Options) -> Outcome {
-    let mut world = options.settled();
+pub(super) fn kill_half(options: &ScenarioOptions) -> ScenarioOutcome {
+    let mut world = options.converged_world();
     for victim in 0..options.nodes / 2 {
         world.kill(victim);
     }
-    let took = options.agree(&mut world, "the kill");
+    let elapsed = options.converge(&mut world, "the kill");
     world.run(10 * SECOND);
-    options.agree(&mut world, "the rest");
-    let figures = vec![
-        Figure::at_most("all down everywhere", took, "s", detection_target(options.nodes)),
-        Figure::at_most("false deaths", world.invariants.false_deaths() as f64, "", 0.0),
+    options.converge(&mut world, "the idle period");
+    let measurements = vec![
+        Measurement::at_most("cluster-wide detection of all failures", elapsed, "s", detection_target(options.nodes)),
+        Measurement::at_most("false positives", world.invariants.false_positives() as f64, "", 0.0),
     ];
-    Outcome::of(&mut world, figures)
+    ScenarioOutcome::from_world(&mut world, measurements)
 }
 
-pub(super) fn restart(options: &Options) -> Outcome {
-    let mut world = options.settled();
+pub(super) fn restart(options: &ScenarioOptions) -> ScenarioOutcome {
+    let mut world = options.converged_world();
     let restarted = 20.min(options.nodes / 2);
     for victim in 0..restarted {
         world.kill(options.nodes - 1 - victim);
@@ -56,27 +56,27 @@ pub(super) fn restart(options: &Options) -> Outcome {
     for victim in 0..restarted {
         world.start(options.nodes - 1 - victim);
     }
-    let took = options.agree(&mut world, "the restarts");
+    let elapsed = options.converge(&mut world, "the restarts");
     world.run(30 * SECOND);
-    options.agree(&mut world, "the rest");
-    let figures = vec![
-        Figure::at_most("new lives known everywhere", took, "s", 5.0),
-        Figure::at_most("false deaths", world.invariants.false_deaths() as f64, "", 0.0),
+    options.converge(&mut world, "the idle period");
+    let measurements = vec![
+        Measurement::at_most("convergence after restart", elapsed, "s", 5.0),
+        Measurement::at_most("false positives", world.invariants.false_positives() as f64, "", 0.0),
     ];
-    Outcome::of(&mut world, figures)
+    ScenarioOutcome::from_world(&mut world, measurements)
 }
 
-pub(super) fn leave(options: &Options) -> Outcome {
-    let mut world = options.settled();
+pub(super) fn leave(options: &ScenarioOptions) -> ScenarioOutcome {
+    let mut world = options.converged_world();
     let leaver = options.nodes / 2;
     world.leave(leaver);
-    let took = world.until(PATIENCE, |world| world.views.listed_by(leaver) == 0).map_or(f64::INFINITY, seconds);
+    let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.listed_by(leaver) == 0).map_or(f64::INFINITY, seconds);
     world.run(10 * SECOND);
     world.start(leaver);
-    let back = options.agree(&mut world, "its return");
-    let figures = vec![
-        Figure::at_most("goodbye known everywhere", took, "s", 1.0),
-        Figure::at_most("new life known everywhere", back, "s", 3.0),
+    let rejoin_time = options.converge(&mut world, "the restart");
+    let measurements = vec![
+        Measurement::at_most("leave propagation", elapsed, "s", 1.0),
+        Measurement::at_most("convergence after restart", rejoin_time, "s", 3.0),
     ];
-    Outcome::of(&mut world, figures)
+    ScenarioOutcome::from_world(&mut world, measurements)
 }

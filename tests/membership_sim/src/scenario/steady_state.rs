@@ -1,53 +1,53 @@
-//! A cluster at rest: false deaths, traffic, and how news of a record spreads.
+//! Steady-state scenarios: false positive rate, idle traffic and broadcast latency.
 
-use super::Figure;
-use super::Options;
-use super::Outcome;
+use super::Measurement;
+use super::ScenarioOptions;
+use super::ScenarioOutcome;
 use super::traffic_target;
 use crate::SECOND;
 use crate::seconds;
 
-/// Node-hours that the target for false deaths speaks of.
+/// The target allows one false positive per this many node-hours.
 const NODE_HOURS: f64 = 1_000.0;
 
-pub(super) fn steady(options: &Options) -> Outcome {
-    let mut world = options.settled();
-    let (mark, before) = (world.mark(), world.invariants.false_deaths());
+pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
+    let mut world = options.converged_world();
+    let (snapshot, before) = (world.traffic_snapshot(), world.invariants.false_positives());
     for minute in 0..options.minutes {
         world.run(60 * SECOND);
         if minute % 10 == 9 {
-            options.tell(&world, &format!("{} false deaths", world.invariants.false_deaths() - before));
+            options.log_progress(&world, &format!("{} false positives", world.invariants.false_positives() - before));
         }
     }
-    let rates = world.rates(&mark);
-    let deaths = (world.invariants.false_deaths() - before) as f64;
+    let rates = world.rates_since(&snapshot);
+    let false_positives = (world.invariants.false_positives() - before) as f64;
     let node_hours = options.nodes as f64 * options.minutes as f64 / 60.0;
-    options.agree(&mut world, "the end");
-    // One death more or less says nothing about so short a time: the target is one, or one in 1,000 node-hours.
+    options.converge(&mut world, "the end");
+    // Always allow one false positive, since a single event in a short run is not significant.
     let target = (node_hours / NODE_HOURS).max(1.0);
-    let figures = vec![
-        Figure::at_most("false deaths", deaths, "", target.floor()),
-        Figure::told("false deaths in 1,000 node-hours", deaths * NODE_HOURS / node_hours, ""),
-        Figure::told("longest false death", seconds(world.invariants.longest_false_death(world.now())), "s"),
-        Figure::at_most("healthy nodes down at the end", world.invariants.dead_wrongly() as f64, "", 0.0),
-        Figure::at_most("datagrams sent, mean node", rates.udp, "B/s", traffic_target(options.nodes)),
-        Figure::told("datagrams sent, busiest node", rates.udp_most, "B/s"),
-        Figure::told("TCP sent, mean node", rates.tcp, "B/s"),
+    let measurements = vec![
+        Measurement::at_most("false positives", false_positives, "", target.floor()),
+        Measurement::informational("false positives per 1,000 node-hours", false_positives * NODE_HOURS / node_hours, ""),
+        Measurement::informational("longest false positive", seconds(world.invariants.longest_false_positive(world.now())), "s"),
+        Measurement::at_most("healthy nodes down at the end", world.invariants.falsely_down() as f64, "", 0.0),
+        Measurement::at_most("UDP traffic, mean per node", rates.udp, "B/s", traffic_target(options.nodes)),
+        Measurement::informational("UDP traffic, busiest node", rates.max_udp, "B/s"),
+        Measurement::informational("TCP traffic, mean per node", rates.tcp, "B/s"),
     ];
-    Outcome::of(&mut world, figures)
+    ScenarioOutcome::from_world(&mut world, measurements)
 }
 
-pub(super) fn rumour(options: &Options) -> Outcome {
-    let mut world = options.settled();
-    let mut took = 0.0_f64;
+pub(super) fn broadcast(options: &ScenarioOptions) -> ScenarioOutcome {
+    let mut world = options.converged_world();
+    let mut max_latency = 0.0_f64;
     for version in 2..7 {
-        let from = world.draw(options.nodes);
+        let from = world.random_index(options.nodes);
         world.announce(from, version);
-        let everybody = options.nodes - 1;
-        let spread = world.until(60 * SECOND, |world| world.heard(from, version) == everybody);
-        took = took.max(spread.map_or(f64::INFINITY, seconds));
+        let num_peers = options.nodes - 1;
+        let latency = world.run_until(60 * SECOND, |world| world.broadcast_reach(from, version) == num_peers);
+        max_latency = max_latency.max(latency.map_or(f64::INFINITY, seconds));
         world.run(10 * SECOND);
     }
-    options.agree(&mut world, "the end");
-    Outcome::of(&mut world, vec![Figure::at_most("new version heard of everywhere, worst of 5", took, "s", 3.0)])
+    options.converge(&mut world, "the end");
+    ScenarioOutcome::from_world(&mut world, vec![Measurement::at_most("record broadcast propagation, worst of 5", max_latency, "s", 3.0)])
 }

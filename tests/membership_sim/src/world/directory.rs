@@ -1,165 +1,162 @@
-//! The directories of the nodes: the product's engine beside each driver, asked and answered over virtual TCP.
-//!
-//! Called by the world and by scenarios. Pure. A node has one only where a scenario gives it one. What one directory asks
-//! another travels like an exchange of states (see `tcp`).
+//! Runs the production service directory on simulated nodes, over simulated TCP. Scenarios enable
+//! it per node.
 
 use std::time::Duration;
 
-use starling_cluster::discovery::Ask;
+use starling_cluster::discovery::DirectoryRequest;
 use starling_cluster::discovery::DirectoryEffect;
-use starling_cluster::discovery::DirectoryEngine;
+use starling_cluster::discovery::DirectoryStateMachine;
 use starling_cluster::discovery::NodeRecord;
-use starling_cluster::discovery::OwnRecord;
-use starling_cluster::discovery::Told;
+use starling_cluster::discovery::LocalRecord;
+use starling_cluster::discovery::DirectoryResponse;
 use starling_cluster::membership::Peer;
-use starling_cluster::membership::Rumour;
+use starling_cluster::membership::RecordBroadcast;
 use starling_ids::NodeId;
 
 use super::Event;
 use super::World;
-use super::tcp::Answer;
-use super::tcp::Question;
+use super::tcp::TcpResponse;
+use super::tcp::TcpRequest;
 use crate::Micros;
 use crate::SECOND;
 
-/// How long a question of a directory may take.
-const ASK_PATIENCE: Micros = 2 * SECOND;
+const REQUEST_TIMEOUT: Micros = 2 * SECOND;
 
-/// What a node holds beside its driver.
+/// Directory state of one node.
 pub(crate) struct Directory {
-    engine: DirectoryEngine,
-    own: OwnRecord,
+    engine: DirectoryStateMachine,
+    local_record: LocalRecord,
     tick_at: Option<Micros>,
     pub(crate) published: u64,
 }
 
 impl World {
-    /// The node in `slot` has a directory from now on; `describe` makes its first record.
-    pub fn offer(&mut self, slot: usize, describe: impl FnOnce(&mut NodeRecord)) {
+    /// Starts a directory on the node in `slot`. `init` fills in its first record.
+    pub fn start_directory(&mut self, slot: usize, init: impl FnOnce(&mut NodeRecord)) {
         let Some(driver) = self.nodes[slot].driver.as_ref() else { return };
         let identity = driver.identity().clone();
         let Some(node) = identity.node.clone() else { return };
         let mut record = NodeRecord::new(node, identity.incarnation, identity.address());
         record.version = 1;
-        describe(&mut record);
-        let own = OwnRecord::new(record);
-        let seed = self.draw(usize::MAX) as u64;
-        let engine = DirectoryEngine::new(own.get(), seed, self.nodes[slot].clock(self.now));
-        self.nodes[slot].directory = Some(Box::new(Directory { engine, own, tick_at: None, published: 0 }));
-        self.direct_members(slot);
+        init(&mut record);
+        let local_record = LocalRecord::new(record);
+        let seed = self.random_index(usize::MAX) as u64;
+        let engine = DirectoryStateMachine::new(local_record.get(), seed, self.nodes[slot].local_time(self.now));
+        self.nodes[slot].directory = Some(Box::new(Directory { engine, local_record, tick_at: None, published: 0 }));
+        self.sync_directory_members(slot);
     }
 
-    /// Changes the record of the node in `slot`; the version that it has then.
+    /// Updates the record of the node in `slot` and returns the new version.
     pub fn publish(&mut self, slot: usize, change: impl FnOnce(&mut NodeRecord)) -> u64 {
         let Some(directory) = self.nodes[slot].directory.as_ref() else { return 0 };
-        let own = directory.own.clone();
-        if let Err(error) = own.update(change) {
-            self.invariants.breach(self.now, || format!("node {slot} cannot publish: {error}"));
+        let local_record = directory.local_record.clone();
+        if let Err(error) = local_record.update(change) {
+            self.invariants.record_violation(self.now, || format!("node {slot} cannot publish: {error}"));
         }
-        let (record, delta) = own.news();
+        let (record, delta) = local_record.get_with_delta();
         let version = record.version;
-        self.direct(slot, |engine, now| engine.set_own(record, delta, now));
+        self.with_directory(slot, |engine, now| engine.set_local_record(record, delta, now));
         version
     }
 
-    /// How many live nodes hold version `version` of the record of `name`, or a later one, whole.
+    /// Number of live nodes that hold the complete record of `name` at `version` or later.
     #[must_use]
-    pub fn holders(&self, name: usize, version: u64) -> usize {
+    pub fn replica_count(&self, name: usize, version: u64) -> usize {
         let node = &self.names[name];
         let holds = |slot: usize| {
             let directory = self.nodes[slot].directory.as_ref();
-            let record = directory.and_then(|directory| directory.engine.core().record(node));
+            let record = directory.and_then(|directory| directory.engine.store().record(node));
             record.is_some_and(|record| record.version >= version && !record.partial)
         };
         self.live().filter(|slot| self.nodes[*slot].name == name || holds(*slot)).count()
     }
 
-    /// Whether every live node holds every record, whole, in its newest version.
+    /// Whether every live node holds the latest complete version of every record.
     #[must_use]
-    pub fn records_agree(&self) -> bool {
-        let mut roots = self.live().filter_map(|slot| self.nodes[slot].directory.as_ref());
-        let Some(first) = roots.next().map(|directory| directory.engine.core()) else { return true };
-        let all = self.live().count();
-        let same = |directory: &Directory| directory.engine.core().tally().root() == first.tally().root();
-        first.tally().len() == all && first.wanted().is_empty() && roots.all(|directory| same(directory))
+    pub fn records_converged(&self) -> bool {
+        let mut directories = self.live().filter_map(|slot| self.nodes[slot].directory.as_ref());
+        let Some(first) = directories.next().map(|directory| directory.engine.store()) else { return true };
+        let num_live = self.live().count();
+        let same = |directory: &Directory| directory.engine.store().digest().root() == first.digest().root();
+        first.digest().len() == num_live && first.outdated().is_empty() && directories.all(|directory| same(directory))
     }
 
-    pub(super) fn direct_members(&mut self, slot: usize) {
+    pub(super) fn sync_directory_members(&mut self, slot: usize) {
         let node = &self.nodes[slot];
         let (Some(driver), true) = (node.driver.as_ref(), node.directory.is_some()) else { return };
         let members = driver.members();
-        self.direct(slot, |engine, now| engine.set_members(&members, now));
+        self.with_directory(slot, |engine, now| engine.set_members(&members, now));
     }
 
-    pub(super) fn direct_rumour(&mut self, slot: usize, rumour: &Rumour) {
-        self.direct(slot, |engine, now| engine.hear(rumour, now));
+    pub(super) fn on_record_broadcast(&mut self, slot: usize, broadcast: &RecordBroadcast) {
+        self.with_directory(slot, |engine, now| engine.on_broadcast(broadcast, now));
     }
 
-    pub(super) fn direct_tick(&mut self, slot: usize) {
+    pub(super) fn tick_directory(&mut self, slot: usize) {
         let Some(directory) = self.nodes[slot].directory.as_mut() else { return };
         if directory.tick_at != Some(self.now) {
             return;
         }
         directory.tick_at = None;
-        self.direct(slot, |engine, now| engine.tick(now));
+        self.with_directory(slot, |engine, now| engine.tick(now));
     }
 
-    pub(super) fn direct_ask(&mut self, slot: usize, from: &NodeId, ask: &Ask) -> Option<Told> {
-        let mut told = None;
-        self.direct(slot, |engine, now| told = Some(engine.answer(from, ask, now)));
-        told
+    pub(super) fn serve_directory_request(&mut self, slot: usize, from: &NodeId, request: &DirectoryRequest) -> Option<DirectoryResponse> {
+        let mut response = None;
+        self.with_directory(slot, |engine, now| response = Some(engine.handle_request(from, request, now)));
+        response
     }
 
-    pub(super) fn direct_told(&mut self, slot: usize, ticket: u64, told: Option<Told>) {
-        self.direct(slot, |engine, now| engine.told(ticket, told, now));
+    pub(super) fn on_directory_response(&mut self, slot: usize, request_id: u64, response: Option<DirectoryResponse>) {
+        self.with_directory(slot, |engine, now| engine.on_response(request_id, response, now));
     }
 
-    fn direct(&mut self, slot: usize, tell: impl FnOnce(&mut DirectoryEngine, Duration)) {
+    fn with_directory(&mut self, slot: usize, action: impl FnOnce(&mut DirectoryStateMachine, Duration)) {
         let node = &mut self.nodes[slot];
         let Some(mut directory) = node.directory.take() else { return };
         if node.frozen || node.driver.is_none() {
             node.directory = Some(directory);
             return;
         }
-        tell(&mut directory.engine, node.clock(self.now));
+        action(&mut directory.engine, node.local_time(self.now));
         let effects = directory.engine.take_effects();
-        let at = node.when(directory.engine.next_tick(), self.now).max(self.now + 1);
+        let at = node.wake_time(directory.engine.next_tick(), self.now).max(self.now + 1);
         if directory.tick_at.is_none_or(|queued| at < queued) {
             directory.tick_at = Some(at);
-            self.queue.add(at, Event::DirectoryTick(slot));
+            self.queue.push(at, Event::DirectoryTick(slot));
         }
         directory.published +=
             effects.iter().filter(|effect| matches!(effect, DirectoryEffect::Publish(_))).count() as u64;
         self.nodes[slot].directory = Some(directory);
         for effect in effects {
-            self.perform_directed(slot, effect);
+            self.apply_directory_effect(slot, effect);
         }
     }
 
-    fn perform_directed(&mut self, slot: usize, effect: DirectoryEffect) {
+    fn apply_directory_effect(&mut self, slot: usize, effect: DirectoryEffect) {
         match effect {
-            DirectoryEffect::Ask { ticket, to, ask } => self.ask_directory(slot, ticket, &to, ask),
+            DirectoryEffect::SendRequest { request_id, to, request } => self.send_directory_request(slot, request_id, &to, request),
             DirectoryEffect::Announce(version, delta) => {
-                self.tell(slot, |driver, _| driver.announce_version(version, delta));
+                self.with_driver(slot, |driver, _| driver.announce_version(version, delta));
             }
             DirectoryEffect::Publish(_) | DirectoryEffect::Down(..) => {}
         }
     }
 
-    fn ask_directory(&mut self, slot: usize, ticket: u64, to: &NodeId, ask: Ask) {
-        let core = self.nodes[slot].directory.as_ref().map(|directory| directory.engine.core());
+    fn send_directory_request(&mut self, slot: usize, request_id: u64, to: &NodeId, request: DirectoryRequest) {
+        let core = self.nodes[slot].directory.as_ref().map(|directory| directory.engine.store());
         let member = core.and_then(|core| core.member(to)).cloned();
         let Some(member) = member else {
-            self.direct_told(slot, ticket, None);
+            self.on_directory_response(slot, request_id, None);
             return;
         };
         let peer = Peer { node: member.node, incarnation: member.incarnation, address: member.address };
-        let line = self.line(slot, peer, ASK_PATIENCE);
-        self.connect(line, Question::Directory(ticket, ask));
+        let connection = self.new_connection(slot, peer, REQUEST_TIMEOUT);
+        self.connect(connection, TcpRequest::Directory(request_id, request));
     }
 }
 
-/// The answer to a directory's question, or that there is none.
-pub(super) fn unanswered(ticket: u64) -> Answer {
-    Answer::Directory(ticket, None)
+/// Returns the response that represents a failed directory request.
+pub(super) fn directory_failure(request_id: u64) -> TcpResponse {
+    TcpResponse::Directory(request_id, None)
 }

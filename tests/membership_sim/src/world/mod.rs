@@ -1,9 +1,7 @@
-//! A cluster on a virtual clock: runs what is due, delivers packets, performs what drivers ask for.
+//! Simulation event loop: fires timers, delivers packets and applies driver effects.
 //!
-//! Called by scenarios, the fuzzer and tests; what they may do to the cluster is in `deeds`. Calls the drivers. Pure: one seed decides
-//! everything. As in the product's gossip thread, a driver is ticked after everything that it is told.
-//!
-//! Node `k` is called `nk`, runs in slot `k` and listens at address `k`, unless a scenario starts it otherwise.
+//! As on the real gossip thread, a driver is ticked after every input. By default node `k` is named
+//! `nk`, runs in slot `k` and listens at address `k`.
 
 pub(crate) mod node;
 mod actions;
@@ -16,109 +14,110 @@ use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use starling_cluster::membership::Driver;
-use starling_cluster::membership::Effect;
-use starling_cluster::security::DATAGRAM_MAX;
+use starling_cluster::membership::SwimDriver;
+use starling_cluster::membership::SwimEffect;
+use starling_cluster::security::MAX_DATAGRAM_BYTES;
 use starling_cluster::security::SEAL_OVERHEAD;
 use starling_ids::NodeId;
 
-use super::Delay;
+use super::LatencyModel;
 use super::Invariants;
 use super::MS;
 use super::Micros;
 use super::Network;
-use super::Views;
+use super::ViewTracker;
 use node::Node;
 use node::SOCKET_BUFFER;
-use crate::event_queue::Queue;
+use crate::event_queue::EventQueue;
 use super::seconds;
-use super::views::Life;
+use super::views::SimIncarnation;
 pub(super) use directory::Directory;
-pub(super) use tcp::Call;
+pub(super) use tcp::TcpEvent;
 
-/// How often invariants are looked at.
-const CHECK_EVERY: Micros = 100 * MS;
-/// Ticks in a row that may leave something due: one tick may start what is due at once.
-const OVERDUE_MAX: u32 = 50;
+/// Interval between invariant checks.
+const CHECK_INTERVAL: Micros = 100 * MS;
+/// Limit on consecutive ticks that leave work due. Some are normal, since a tick can schedule
+/// immediate work.
+const MAX_OVERDUE_TICKS: u32 = 50;
 
-/// What a run begins with.
+/// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
-pub struct Setup {
-    /// Decides everything that is left to chance.
+pub struct WorldConfig {
+    /// Seed for all randomness.
     pub seed: u64,
-    /// Share of the datagrams lost, 0 to 1.
+    /// Packet loss rate, 0 to 1.
     pub loss: f64,
-    /// How long the others travel.
-    pub delay: Delay,
-    /// Whether a node that dies takes its machine along: then a connection to it is not refused but never answered.
-    pub machines_die: bool,
+    /// Latency of delivered packets.
+    pub delay: LatencyModel,
+    /// Whether connections to dead nodes time out instead of being refused.
+    pub host_failures: bool,
 }
 
 enum Event {
     Tick(usize),
     DirectoryTick(usize),
     Packet { from: usize, to: usize, payload: Vec<u8> },
-    Call(Call),
+    Tcp(TcpEvent),
     Check,
 }
 
-/// The cluster.
+/// A simulated cluster.
 pub struct World {
-    /// What it began with.
-    pub setup: Setup,
-    /// Between the nodes.
+    /// Initial parameters.
+    pub config: WorldConfig,
+    /// Loss, latency and partitions.
     pub network: Network,
-    /// Who lists whom.
-    pub views: Views,
-    /// What was broken, and the false deaths.
+    /// Each node's member list, compared with the ground truth.
+    pub views: ViewTracker,
+    /// Recorded violations and false positives.
     pub invariants: Invariants,
-    /// Events so far.
+    /// Number of events processed.
     pub events: u64,
-    /// Full-state exchanges begun.
-    pub exchanges: u64,
-    /// Looks over TCP at members that did not answer.
-    pub looks: u64,
-    /// Times that a node was told of another one under its name.
-    pub clashes: u64,
+    /// Number of push/pull syncs started.
+    pub push_pulls: u64,
+    /// Number of TCP probes started.
+    pub tcp_probes: u64,
+    /// Number of duplicate-name notices received.
+    pub duplicate_notices: u64,
     now: Micros,
     rng: StdRng,
-    queue: Queue<Event>,
+    queue: EventQueue<Event>,
     nodes: Vec<Node>,
     /// The slot that listens at each address.
     listeners: Vec<Option<usize>>,
     names: Vec<NodeId>,
-    /// The latest life started of each name.
-    newest: Vec<Life>,
+    /// Latest incarnation started under each name.
+    latest_incarnations: Vec<SimIncarnation>,
 }
 
 impl std::fmt::Debug for World {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "World({:?}, {} slots, {:.3} s)", self.setup, self.nodes.len(), seconds(self.now))
+        write!(f, "World({:?}, {} slots, {:.3} s)", self.config, self.nodes.len(), seconds(self.now))
     }
 }
 
 impl World {
-    /// An empty one, at time 0.
+    /// Creates an empty cluster at time 0.
     #[must_use]
-    pub fn new(setup: Setup) -> Self {
-        let mut queue = Queue::with_capacity(1 << 16);
-        queue.add(CHECK_EVERY, Event::Check);
+    pub fn new(config: WorldConfig) -> Self {
+        let mut queue = EventQueue::with_capacity(1 << 16);
+        queue.push(CHECK_INTERVAL, Event::Check);
         Self {
-            setup,
-            network: Network::new(setup.loss, setup.delay),
-            views: Views::default(),
+            config,
+            network: Network::new(config.loss, config.delay),
+            views: ViewTracker::default(),
             invariants: Invariants::default(),
             events: 0,
-            exchanges: 0,
-            looks: 0,
-            clashes: 0,
+            push_pulls: 0,
+            tcp_probes: 0,
+            duplicate_notices: 0,
             now: 0,
-            rng: StdRng::seed_from_u64(setup.seed),
+            rng: StdRng::seed_from_u64(config.seed),
             queue,
             nodes: Vec::new(),
             listeners: Vec::new(),
             names: Vec::new(),
-            newest: Vec::new(),
+            latest_incarnations: Vec::new(),
         }
     }
 
@@ -135,8 +134,9 @@ impl World {
         self.now = end;
     }
 
-    /// Runs until `done`, at most for `limit`, and says how long that took. `done` is looked at after each event.
-    pub fn until(&mut self, limit: Micros, mut done: impl FnMut(&Self) -> bool) -> Option<Micros> {
+    /// Runs until `done` holds, checking after each event. Returns the elapsed time, or `None`
+    /// after `limit`.
+    pub fn run_until(&mut self, limit: Micros, mut done: impl FnMut(&Self) -> bool) -> Option<Micros> {
         let start = self.now;
         while !done(self) {
             if !self.step(start + limit) {
@@ -148,39 +148,39 @@ impl World {
     }
 
     fn step(&mut self, end: Micros) -> bool {
-        let Some((at, event)) = self.queue.pop_by(end) else { return false };
+        let Some((at, event)) = self.queue.pop_due(end) else { return false };
         self.now = at;
         self.events += 1;
         match event {
             Event::Tick(slot) => self.tick(slot),
-            Event::DirectoryTick(slot) => self.direct_tick(slot),
+            Event::DirectoryTick(slot) => self.tick_directory(slot),
             Event::Packet { from, to, payload } => self.deliver(from, to, payload),
-            Event::Call(call) => self.call(call),
-            Event::Check => self.check(),
+            Event::Tcp(event) => self.handle_tcp_event(event),
+            Event::Check => self.check_invariants(),
         }
         true
     }
 
-    fn check(&mut self) {
-        if !self.network.whole() || self.nodes.iter().any(|node| !node.sound) {
-            self.invariants.disturb(self.now);
+    fn check_invariants(&mut self) {
+        if !self.network.is_fully_connected() || self.nodes.iter().any(|node| !node.healthy) {
+            self.invariants.record_disturbance(self.now);
         }
         self.invariants.check(&self.views, self.now);
-        self.queue.add(self.now + CHECK_EVERY, Event::Check);
+        self.queue.push(self.now + CHECK_INTERVAL, Event::Check);
     }
 
     fn tick(&mut self, slot: usize) {
         let node = &mut self.nodes[slot];
-        // A tick that was moved is still in the queue.
+        // Rescheduling leaves stale ticks in the queue.
         if node.tick_at != Some(self.now) {
             return;
         }
         node.tick_at = None;
-        let due = node.driver.as_ref().is_some_and(|driver| node.when(driver.next_tick(), self.now) <= self.now);
+        let due = node.driver.as_ref().is_some_and(|driver| node.wake_time(driver.next_tick(), self.now) <= self.now);
         if due && !node.frozen {
-            self.tell(slot, |_, _| ());
+            self.with_driver(slot, |_, _| ());
         } else {
-            self.schedule(slot);
+            self.schedule_tick(slot);
         }
     }
 
@@ -193,56 +193,56 @@ impl World {
             }
             return;
         }
-        let at = node.on_grid(self.now);
+        let at = node.next_run_time(self.now);
         if at > self.now {
-            self.queue.add(at, Event::Packet { from, to, payload });
+            self.queue.push(at, Event::Packet { from, to, payload });
             return;
         }
-        self.hear(slot, from, &payload);
+        self.receive(slot, from, &payload);
     }
 
-    fn hear(&mut self, slot: usize, from: usize, payload: &[u8]) {
-        self.nodes[slot].traffic.receive(self.now);
-        let mut refused = None;
-        self.tell(slot, |driver, now| refused = driver.receive(address(from), payload, now).err());
-        if let Some(dropped) = refused {
-            self.invariants.breach(self.now, || format!("node {slot} cannot read a packet of another: {dropped:?}"));
+    fn receive(&mut self, slot: usize, from: usize, payload: &[u8]) {
+        self.nodes[slot].traffic.record_receive(self.now);
+        let mut error = None;
+        self.with_driver(slot, |driver, now| error = driver.receive(address(from), payload, now).err());
+        if let Some(dropped) = error {
+            self.invariants.record_violation(self.now, || format!("node {slot} failed to decode a packet: {dropped:?}"));
         }
     }
 
-    /// Tells the driver something, ticks it and performs what it asks for.
-    fn tell(&mut self, slot: usize, tell: impl FnOnce(&mut Driver, Duration)) {
+    /// Calls `action` on the driver, then ticks it and applies its effects.
+    fn with_driver(&mut self, slot: usize, action: impl FnOnce(&mut SwimDriver, Duration)) {
         let Some(mut driver) = self.nodes[slot].driver.take() else { return };
-        let now = self.nodes[slot].clock(self.now);
-        tell(&mut driver, now);
+        let now = self.nodes[slot].local_time(self.now);
+        action(&mut driver, now);
         driver.tick(now);
         let effects = driver.take_effects();
         self.nodes[slot].driver = Some(driver);
-        self.perform(slot, effects);
-        self.schedule(slot);
+        self.apply_effects(slot, effects);
+        self.schedule_tick(slot);
     }
 
-    fn perform(&mut self, slot: usize, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, slot: usize, effects: Vec<SwimEffect>) {
         for effect in effects {
             match effect {
-                Effect::Send { to, payload } => self.send(slot, to, payload),
-                Effect::MembersChanged(changed) => {
-                    self.members_changed(slot, &changed);
-                    self.direct_members(slot);
+                SwimEffect::Send { to, payload } => self.send(slot, to, payload),
+                SwimEffect::MembersChanged(changed) => {
+                    self.on_members_changed(slot, &changed);
+                    self.sync_directory_members(slot);
                 }
-                Effect::Exchange(peer) => self.open_exchange(slot, peer),
-                Effect::Verify(peer, look) => self.verify(slot, peer, look),
-                Effect::NameClash(_) => self.clashes += 1,
-                Effect::Rumour(rumour) => {
-                    if let Some(name) = self.name_of(&rumour.node) {
-                        let heard = self.nodes[slot].heard.entry(name).or_default();
-                        *heard = rumour.version.max(*heard);
+                SwimEffect::PushPull(peer) => self.start_push_pull(slot, peer),
+                SwimEffect::TcpProbe(peer, kind) => self.start_tcp_probe(slot, peer, kind),
+                SwimEffect::DuplicateName(_) => self.duplicate_notices += 1,
+                SwimEffect::RecordBroadcast(broadcast) => {
+                    if let Some(name) = self.name_index(&broadcast.node) {
+                        let version = self.nodes[slot].record_versions.entry(name).or_default();
+                        *version = broadcast.version.max(*version);
                     }
-                    self.direct_rumour(slot, &rumour);
+                    self.on_record_broadcast(slot, &broadcast);
                 }
-                Effect::Outranked(why) => {
-                    self.nodes[slot].outranked = Some(why);
-                    self.end(slot);
+                SwimEffect::NameConflict(conflict) => {
+                    self.nodes[slot].name_conflict = Some(conflict);
+                    self.terminate(slot);
                     return;
                 }
             }
@@ -251,39 +251,39 @@ impl World {
 
     fn send(&mut self, slot: usize, to: SocketAddr, payload: Vec<u8>) {
         let bytes = payload.len() + SEAL_OVERHEAD;
-        if bytes > DATAGRAM_MAX {
-            self.invariants.breach(self.now, || format!("node {slot} sends {bytes} bytes at once"));
+        if bytes > MAX_DATAGRAM_BYTES {
+            self.invariants.record_violation(self.now, || format!("node {slot} sent an oversized datagram of {bytes} bytes"));
         }
         let node = &mut self.nodes[slot];
-        if !node.traffic.send(bytes, self.now) {
-            self.invariants.breach(self.now, || format!("node {slot} sends many more packets than it receives"));
+        if !node.traffic.record_send(bytes, self.now) {
+            self.invariants.record_violation(self.now, || format!("node {slot} sends many more packets than it receives"));
         }
-        let (from, side) = (node.address, node.side);
-        let Some(to) = index(to) else { return };
-        let other = self.listener(to).map_or(0, |slot| self.nodes[slot].side);
-        if let Some(travel) = self.network.datagram(side, other, &mut self.rng) {
-            self.queue.add(self.now + travel, Event::Packet { from, to, payload });
+        let (from, from_group) = (node.address, node.group);
+        let Some(to) = address_index(to) else { return };
+        let to_group = self.listener(to).map_or(0, |slot| self.nodes[slot].group);
+        if let Some(latency) = self.network.datagram_latency(from_group, to_group, &mut self.rng) {
+            self.queue.push(self.now + latency, Event::Packet { from, to, payload });
         }
     }
 
-    /// Sees to it that the driver's next tick is in the queue.
-    fn schedule(&mut self, slot: usize) {
+    /// Ensures that the driver's next tick is queued.
+    fn schedule_tick(&mut self, slot: usize) {
         let node = &mut self.nodes[slot];
         let Some(driver) = node.driver.as_ref().filter(|_| !node.frozen) else { return };
-        let mut at = node.when(driver.next_tick(), self.now);
+        let mut at = node.wake_time(driver.next_tick(), self.now);
         if at > self.now {
             node.overdue = 0;
         } else {
-            at = node.on_grid(self.now + 1);
+            at = node.next_run_time(self.now + 1);
             node.overdue += 1;
-            if node.overdue == OVERDUE_MAX {
-                self.invariants.breach(self.now, || format!("node {slot} leaves something due at each tick"));
+            if node.overdue == MAX_OVERDUE_TICKS {
+                self.invariants.record_violation(self.now, || format!("node {slot} has overdue timers after every tick"));
             }
         }
-        // A tick that comes too early is moved when it comes.
+        // An earlier queued tick reschedules itself when it fires.
         if node.tick_at.is_none_or(|queued| at < queued) {
             node.tick_at = Some(at);
-            self.queue.add(at, Event::Tick(slot));
+            self.queue.push(at, Event::Tick(slot));
         }
     }
 
@@ -292,14 +292,14 @@ impl World {
     }
 }
 
-/// The address with this number.
+/// Maps an address index to a socket address.
 fn address(index: usize) -> SocketAddr {
     let bytes = u32::try_from(index).unwrap_or(0).to_be_bytes();
     SocketAddr::from(([10, bytes[1], bytes[2], bytes[3]], 7946))
 }
 
-/// The number of an address.
-fn index(address: SocketAddr) -> Option<usize> {
+/// Maps a socket address back to its index.
+fn address_index(address: SocketAddr) -> Option<usize> {
     let SocketAddr::V4(address) = address else { return None };
     let [_, a, b, c] = address.ip().octets();
     Some(u32::from_be_bytes([0, a, b, c]) as usize)

@@ -1,283 +1,279 @@
-//! TCP between nodes, as far as membership and directory need it: full-state exchanges, looks at a member that is suspected,
-//! and what one directory asks another.
+//! Simulated TCP for push/pull syncs, fallback probes and directory requests.
 //!
-//! Called by the world when a driver asks for either. Pure. A connection takes a round trip for TCP and one for TLS; each
-//! message travels like a datagram, but is sent again when lost (see `Network::segment`). A stopped process accepts and does not
-//! answer; nobody at the address refuses at once, or, when whole machines die, is not heard of. What the answers
-//! do is left to the driver. Bounds: [`HELD_MAX`] calls wait at a stopped process.
+//! Connecting takes one round trip for TCP and one for TLS, and lost segments are retransmitted. A
+//! frozen process accepts connections but does not respond. Connections to a dead process are
+//! refused, or time out if host failures are enabled.
 
 use std::net::SocketAddr;
 
-use starling_cluster::discovery::Ask;
-use starling_cluster::discovery::Told;
-use starling_cluster::membership::EXCHANGE_MAX;
-use starling_cluster::membership::Look;
+use starling_cluster::discovery::DirectoryRequest;
+use starling_cluster::discovery::DirectoryResponse;
+use starling_cluster::membership::MAX_PUSH_PULL_BYTES;
+use starling_cluster::membership::TcpProbeKind;
 use starling_cluster::membership::Peer;
-use starling_cluster::membership::Proof;
-use starling_cluster::membership::VERIFY_MAX;
+use starling_cluster::membership::TcpProbeResult;
+use starling_cluster::membership::TCP_PROBE_TIMEOUT;
 
 use super::Event;
 use super::World;
-use super::directory::unanswered;
-use super::index;
+use super::directory::directory_failure;
+use super::address_index;
 use crate::Micros;
 use crate::SECOND;
-use crate::views::Life;
+use crate::views::SimIncarnation;
 
-/// How long an exchange may take, in all.
-const EXCHANGE_PATIENCE: Micros = 5 * SECOND;
-const VERIFY_PATIENCE: Micros = VERIFY_MAX.as_micros() as Micros;
-/// Calls that wait for a stopped process.
-const HELD_MAX: usize = 64;
-/// Bytes around each message: its frame and the TLS record.
-const AROUND: usize = 64;
+/// Timeout for all rounds of one sync.
+const PUSH_PULL_TIMEOUT: Micros = 5 * SECOND;
+const PROBE_TIMEOUT: Micros = TCP_PROBE_TIMEOUT.as_micros() as Micros;
+/// Messages buffered for a frozen process.
+const MAX_BACKLOG: usize = 64;
+/// Framing and TLS record bytes per message.
+const MESSAGE_OVERHEAD: usize = 64;
 
-/// One side of a conversation has something to do.
-pub(crate) enum Call {
-    /// A question arrives at the one that is asked.
-    Ask(Line, Question),
-    /// An answer arrives at the one who asked.
-    Answer(Line, Answer),
+/// Arrival of a message at one end of a connection.
+pub(crate) enum TcpEvent {
+    Request(Connection, TcpRequest),
+    Response(Connection, TcpResponse),
 }
 
-/// Who talks to whom, and until when.
 #[derive(Clone)]
-pub(crate) struct Line {
-    asker: usize,
-    life: Life,
+pub(crate) struct Connection {
+    client: usize,
+    incarnation: SimIncarnation,
     peer: Peer,
     deadline: Micros,
 }
 
-pub(crate) enum Question {
-    Exchange(Vec<u8>),
-    Verify(Look),
-    /// With the ticket under which the directory asks.
-    Directory(u64, Ask),
+pub(crate) enum TcpRequest {
+    PushPull(Vec<u8>),
+    Probe(TcpProbeKind),
+    /// Request ID and body.
+    Directory(u64, DirectoryRequest),
 }
 
-pub(crate) enum Answer {
-    Exchanged(Vec<u8>),
-    ExchangeFailed,
-    Verified(Proof),
-    /// Somebody listens where it was knocked, or the host is silent: neither tells anything.
-    Knocked,
-    Directory(u64, Option<Told>),
+pub(crate) enum TcpResponse {
+    PushPull(Vec<u8>),
+    PushPullFailed,
+    Probe(TcpProbeResult),
+    /// A connect probe succeeded or timed out; neither shows whether the member is alive.
+    Inconclusive,
+    Directory(u64, Option<DirectoryResponse>),
 }
 
-impl Answer {
-    /// What the asker takes it for when it does not arrive.
-    fn lost(self) -> Self {
+impl TcpResponse {
+    /// Returns the failure that the client observes if this response is lost.
+    fn into_failure(self) -> Self {
         match self {
-            Self::Exchanged(_) | Self::ExchangeFailed => Self::ExchangeFailed,
-            Self::Verified(_) => Self::Verified(Proof::Silent),
-            Self::Knocked => Self::Knocked,
-            Self::Directory(ticket, _) => unanswered(ticket),
+            Self::PushPull(_) | Self::PushPullFailed => Self::PushPullFailed,
+            Self::Probe(_) => Self::Probe(TcpProbeResult::NoResponse),
+            Self::Inconclusive => Self::Inconclusive,
+            Self::Directory(request_id, _) => directory_failure(request_id),
         }
     }
 }
 
 impl World {
-    pub(super) fn open_exchange(&mut self, slot: usize, peer: Peer) {
-        self.exchanges += 1;
+    pub(super) fn start_push_pull(&mut self, slot: usize, peer: Peer) {
+        self.push_pulls += 1;
         let Some(driver) = self.nodes[slot].driver.as_mut() else { return };
-        let ask = driver.exchange_open();
-        let line = self.line(slot, peer, EXCHANGE_PATIENCE);
-        self.connect(line, Question::Exchange(ask));
+        let body = driver.start_push_pull();
+        let connection = self.new_connection(slot, peer, PUSH_PULL_TIMEOUT);
+        self.connect(connection, TcpRequest::PushPull(body));
     }
 
-    pub(super) fn verify(&mut self, slot: usize, peer: Peer, look: Look) {
-        self.looks += 1;
-        let line = self.line(slot, peer, VERIFY_PATIENCE);
-        self.connect(line, Question::Verify(look));
+    pub(super) fn start_tcp_probe(&mut self, slot: usize, peer: Peer, kind: TcpProbeKind) {
+        self.tcp_probes += 1;
+        let connection = self.new_connection(slot, peer, PROBE_TIMEOUT);
+        self.connect(connection, TcpRequest::Probe(kind));
     }
 
-    pub(super) fn line(&self, asker: usize, peer: Peer, patience: Micros) -> Line {
-        Line { asker, life: self.nodes[asker].life, peer, deadline: self.now + patience }
+    pub(super) fn new_connection(&self, client: usize, peer: Peer, timeout: Micros) -> Connection {
+        Connection { client, incarnation: self.nodes[client].incarnation, peer, deadline: self.now + timeout }
     }
 
-    /// Two round trips to open, then half of one for the question.
-    pub(super) fn connect(&mut self, line: Line, question: Question) {
-        let Some(travel) = self.trips(&line, 2, self.now) else {
-            self.give_up(line, &question);
+    /// Takes two round trips to connect, then sends the request.
+    pub(super) fn connect(&mut self, connection: Connection, request: TcpRequest) {
+        let Some(latency) = self.handshake_latency(&connection, 2, self.now) else {
+            self.time_out(connection, &request);
             return;
         };
-        if self.server(&line.peer.address).is_none() {
-            self.refuse(line, &question, travel);
+        if self.server(&connection.peer.address).is_none() {
+            self.refuse_connection(connection, &request, latency);
             return;
         }
-        let rest = self.trips(&line, 2, self.now + travel);
-        match rest.and_then(|rest| Some(rest + self.trip(&line, true, self.now + travel + rest)?)) {
-            Some(rest) => self.ask_at(self.now + travel + rest, line, question),
-            None => self.give_up(line, &question),
+        let rest = self.handshake_latency(&connection, 2, self.now + latency);
+        match rest.and_then(|rest| Some(rest + self.one_way_latency(&connection, true, self.now + latency + rest)?)) {
+            Some(rest) => self.schedule_request(self.now + latency + rest, connection, request),
+            None => self.time_out(connection, &request),
         }
     }
 
-    fn ask_at(&mut self, at: Micros, line: Line, question: Question) {
-        match &question {
-            Question::Exchange(ask) => self.count(line.asker, ask.len()),
-            Question::Directory(_, ask) => self.count(line.asker, encoded_len(ask)),
-            Question::Verify(_) => {}
+    fn schedule_request(&mut self, at: Micros, connection: Connection, request: TcpRequest) {
+        match &request {
+            TcpRequest::PushPull(body) => self.record_tcp_bytes(connection.client, body.len()),
+            TcpRequest::Directory(_, body) => self.record_tcp_bytes(connection.client, encoded_len(body)),
+            TcpRequest::Probe(_) => {}
         }
-        self.queue.add(at, Event::Call(Call::Ask(line, question)));
+        self.queue.push(at, Event::Tcp(TcpEvent::Request(connection, request)));
     }
 
-    fn answer_at(&mut self, at: Micros, line: Line, answer: Answer) {
-        self.queue.add(at, Event::Call(Call::Answer(line, answer)));
+    fn schedule_response(&mut self, at: Micros, connection: Connection, response: TcpResponse) {
+        self.queue.push(at, Event::Tcp(TcpEvent::Response(connection, response)));
     }
 
-    /// No answer comes before the asker's patience ends.
-    fn give_up(&mut self, line: Line, question: &Question) {
-        let answer = match question {
-            Question::Exchange(_) => Answer::ExchangeFailed,
-            Question::Verify(Look::Knock) => Answer::Knocked,
-            Question::Verify(Look::Visit) => Answer::Verified(Proof::Silent),
-            Question::Directory(ticket, _) => unanswered(*ticket),
+    /// Fails the request at its deadline.
+    fn time_out(&mut self, connection: Connection, request: &TcpRequest) {
+        let response = match request {
+            TcpRequest::PushPull(_) => TcpResponse::PushPullFailed,
+            TcpRequest::Probe(TcpProbeKind::Connect) => TcpResponse::Inconclusive,
+            TcpRequest::Probe(TcpProbeKind::Ping) => TcpResponse::Probe(TcpProbeResult::NoResponse),
+            TcpRequest::Directory(request_id, _) => directory_failure(*request_id),
         };
-        self.answer_at(line.deadline, line, answer);
+        self.schedule_response(connection.deadline, connection, response);
     }
 
-    /// Nobody listens there: the kernel says so, unless it is gone as well.
-    fn refuse(&mut self, line: Line, question: &Question, travel: Micros) {
-        if self.setup.machines_die {
-            self.give_up(line, question);
+    /// Refuses the connection, or lets it time out if the host is down too.
+    fn refuse_connection(&mut self, connection: Connection, request: &TcpRequest, latency: Micros) {
+        if self.config.host_failures {
+            self.time_out(connection, request);
             return;
         }
-        let answer = match question {
-            Question::Exchange(_) => Answer::ExchangeFailed,
-            Question::Verify(_) => Answer::Verified(Proof::Refused),
-            Question::Directory(ticket, _) => unanswered(*ticket),
+        let response = match request {
+            TcpRequest::PushPull(_) => TcpResponse::PushPullFailed,
+            TcpRequest::Probe(_) => TcpResponse::Probe(TcpProbeResult::Refused),
+            TcpRequest::Directory(request_id, _) => directory_failure(*request_id),
         };
-        self.answer_at(self.now + travel, line, answer);
+        self.schedule_response(self.now + latency, connection, response);
     }
 
-    pub(super) fn call(&mut self, call: Call) {
-        let slot = match &call {
-            Call::Ask(line, _) => self.server(&line.peer.address),
-            Call::Answer(line, _) => Some(line.asker).filter(|slot| self.nodes[*slot].life == line.life),
+    pub(super) fn handle_tcp_event(
+        &mut self, event: TcpEvent) {
+        let slot = match &event {
+            TcpEvent::Request(connection, _) => self.server(&connection.peer.address),
+            TcpEvent::Response(connection, _) => Some(connection.client).filter(|slot| self.nodes[*slot].incarnation == connection.incarnation),
         };
         let Some(slot) = slot.filter(|slot| self.nodes[*slot].driver.is_some()) else {
-            if let Call::Ask(line, question) = call {
-                self.refuse(line, &question, 0);
+            if let TcpEvent::Request(connection, request) = event {
+                self.refuse_connection(connection, &request, 0);
             }
             return;
         };
         let node = &mut self.nodes[slot];
-        let at = node.on_grid(self.now);
+        let at = node.next_run_time(self.now);
         if node.frozen {
-            self.hold(slot, call);
+            self.buffer_tcp_event(slot, event);
         } else if at > self.now {
-            self.queue.add(at, Event::Call(call));
+            self.queue.push(at, Event::Tcp(event));
         } else {
-            match call {
-                Call::Ask(line, question) => self.asked(slot, line, question),
-                Call::Answer(line, answer) => self.answered(slot, line, answer),
+            match event {
+                TcpEvent::Request(connection, request) => self.handle_request(slot, connection, request),
+                TcpEvent::Response(connection, response) => self.handle_response(slot, connection, response),
             }
         }
     }
 
-    /// What arrives at a stopped process waits for it; whoever asked does not.
-    fn hold(&mut self, slot: usize, call: Call) {
-        if let Call::Ask(line, question) = &call {
-            self.give_up(line.clone(), question);
+    /// Buffers a message for a frozen process. A buffered request times out at the client.
+    fn buffer_tcp_event(&mut self, slot: usize, event: TcpEvent) {
+        if let TcpEvent::Request(connection, request) = &event {
+            self.time_out(connection.clone(), request);
         }
-        let held = &mut self.nodes[slot].held;
-        if held.len() < HELD_MAX {
-            held.push(call);
+        let backlog = &mut self.nodes[slot].tcp_backlog;
+        if backlog.len() < MAX_BACKLOG {
+            backlog.push(event);
         }
     }
 
-    fn asked(&mut self, slot: usize, line: Line, question: Question) {
-        let answer = match question {
-            Question::Verify(Look::Knock) => Answer::Knocked,
-            Question::Verify(Look::Visit) => {
+    fn handle_request(&mut self, slot: usize, connection: Connection, request: TcpRequest) {
+        let response = match request {
+            TcpRequest::Probe(TcpProbeKind::Connect) => TcpResponse::Inconclusive,
+            TcpRequest::Probe(TcpProbeKind::Ping) => {
                 let node = &self.nodes[slot];
                 let same =
-                    self.name_of(&line.peer.node) == Some(node.name) && line.peer.incarnation.0 == u64::from(node.life);
-                Answer::Verified(if same { Proof::Alive } else { Proof::Refused })
+                    self.name_index(&connection.peer.node) == Some(node.name) && connection.peer.incarnation.0 == u64::from(node.incarnation);
+                TcpResponse::Probe(if same { TcpProbeResult::Alive } else { TcpProbeResult::Refused })
             }
-            Question::Exchange(ask) => {
+            TcpRequest::PushPull(body) => {
                 let mut reply = None;
-                self.tell(slot, |driver, now| reply = driver.exchange_serve(&ask, now).ok());
+                self.with_driver(slot, |driver, now| reply = driver.serve_push_pull(&body, now).ok());
                 let Some(reply) = reply else {
-                    self.invariants.breach(self.now, || format!("node {slot} cannot read an exchange"));
+                    self.invariants.record_violation(self.now, || format!("node {slot} failed to decode a push/pull request"));
                     return;
                 };
-                self.count(slot, reply.len());
-                Answer::Exchanged(reply)
+                self.record_tcp_bytes(slot, reply.len());
+                TcpResponse::PushPull(reply)
             }
-            Question::Directory(ticket, ask) => {
-                let asker = self.names[self.nodes[line.asker].name].clone();
-                let told = self.direct_ask(slot, &asker, &ask);
-                self.count(slot, told.as_ref().map_or(0, encoded_len));
-                Answer::Directory(ticket, told)
+            TcpRequest::Directory(request_id, body) => {
+                let client = self.names[self.nodes[connection.client].name].clone();
+                let reply = self.serve_directory_request(slot, &client, &body);
+                self.record_tcp_bytes(slot, reply.as_ref().map_or(0, encoded_len));
+                TcpResponse::Directory(request_id, reply)
             }
         };
-        match self.trip(&line, false, self.now) {
-            Some(travel) => self.answer_at(self.now + travel, line, answer),
-            None => self.answer_at(line.deadline, line, answer.lost()),
+        match self.one_way_latency(&connection, false, self.now) {
+            Some(latency) => self.schedule_response(self.now + latency, connection, response),
+            None => self.schedule_response(connection.deadline, connection, response.into_failure()),
         }
     }
 
-    fn answered(&mut self, slot: usize, line: Line, answer: Answer) {
-        match answer {
-            // It was given up already.
-            Answer::Exchanged(_) if self.now > line.deadline => {}
-            Answer::Exchanged(reply) => {
+    fn handle_response(&mut self, slot: usize, connection: Connection, response: TcpResponse) {
+        match response {
+            // The sync has already timed out.
+            TcpResponse::PushPull(_) if self.now > connection.deadline => {}
+            TcpResponse::PushPull(reply) => {
                 let mut next = Ok(None);
-                self.tell(slot, |driver, now| next = driver.exchange_next(&reply, now));
+                self.with_driver(slot, |driver, now| next = driver.on_push_pull_response(&reply, now));
                 match next {
                     Ok(None) => {}
-                    Ok(Some(ask)) => match self.trip(&line, true, self.now) {
-                        Some(travel) => self.ask_at(self.now + travel, line, Question::Exchange(ask)),
-                        None => self.give_up(line, &Question::Exchange(ask)),
+                    Ok(Some(body)) => match self.one_way_latency(&connection, true, self.now) {
+                        Some(latency) => self.schedule_request(self.now + latency, connection, TcpRequest::PushPull(body)),
+                        None => self.time_out(connection, &TcpRequest::PushPull(body)),
                     },
                     Err(dropped) => self
                         .invariants
-                        .breach(self.now, || format!("node {slot} cannot read the answer in an exchange: {dropped:?}")),
+                        .record_violation(self.now, || format!("node {slot} failed to decode a push/pull response: {dropped:?}")),
                 }
             }
-            Answer::Directory(ticket, told) => self.direct_told(slot, ticket, told),
-            Answer::ExchangeFailed => self.tell(slot, |driver, now| driver.exchange_failed(now)),
-            Answer::Knocked => {}
-            Answer::Verified(proof) => {
-                let Peer { node, incarnation, .. } = line.peer;
-                self.tell(slot, |driver, now| driver.verified(&node, incarnation, proof, now));
+            TcpResponse::Directory(request_id, reply) => self.on_directory_response(slot, request_id, reply),
+            TcpResponse::PushPullFailed => self.with_driver(slot, |driver, now| driver.on_push_pull_failed(now)),
+            TcpResponse::Inconclusive => {}
+            TcpResponse::Probe(result) => {
+                let Peer { node, incarnation, .. } = connection.peer;
+                self.with_driver(slot, |driver, now| driver.on_tcp_probe_result(&node, incarnation, result, now));
             }
         }
     }
 
-    fn count(&mut self, slot: usize, bytes: usize) {
-        if bytes > EXCHANGE_MAX {
+    fn record_tcp_bytes(&mut self, slot: usize, bytes: usize) {
+        if bytes > MAX_PUSH_PULL_BYTES {
             self.invariants
-                .breach(self.now, || format!("node {slot} sends {bytes} bytes in one message of an exchange"));
+                .record_violation(self.now, || format!("node {slot} sent an oversized TCP message of {bytes} bytes"));
         }
-        self.nodes[slot].traffic.tcp += (bytes + AROUND) as u64;
+        self.nodes[slot].traffic.tcp += (bytes + MESSAGE_OVERHEAD) as u64;
     }
 
     fn server(&self, address: &SocketAddr) -> Option<usize> {
-        index(*address).and_then(|at| self.listener(at))
+        address_index(*address).and_then(|at| self.listener(at))
     }
 
-    /// Time for `count` trips, there and back in turn, begun at `now`.
-    fn trips(&mut self, line: &Line, count: usize, now: Micros) -> Option<Micros> {
-        let mut travel = 0;
+    /// Total latency of `count` one-way trips in alternating directions, starting at `now`.
+    fn handshake_latency(&mut self, connection: &Connection, count: usize, now: Micros) -> Option<Micros> {
+        let mut latency = 0;
         for trip in 0..count {
-            travel += self.trip(line, trip % 2 == 0, now + travel)?;
+            latency += self.one_way_latency(connection, trip % 2 == 0, now + latency)?;
         }
-        Some(travel)
+        Some(latency)
     }
 
-    fn trip(&mut self, line: &Line, there: bool, now: Micros) -> Option<Micros> {
-        let asker = self.nodes[line.asker].side;
-        let asked = self.server(&line.peer.address).map_or(0, |slot| self.nodes[slot].side);
-        let (from, to) = if there { (asker, asked) } else { (asked, asker) };
-        let patience = line.deadline.checked_sub(now)?;
-        self.network.segment(from, to, patience, &mut self.rng)
+    fn one_way_latency(&mut self, connection: &Connection, to_server: bool, now: Micros) -> Option<Micros> {
+        let client = self.nodes[connection.client].group;
+        let server = self.server(&connection.peer.address).map_or(0, |slot| self.nodes[slot].group);
+        let (from, to) = if to_server { (client, server) } else { (server, client) };
+        let timeout = connection.deadline.checked_sub(now)?;
+        self.network.segment_latency(from, to, timeout, &mut self.rng)
     }
 }
 
-/// Bytes of a message in MessagePack, as sessions carry it.
+/// Size of a message in MessagePack, the session encoding.
 fn encoded_len<T: serde::Serialize>(message: &T) -> usize {
     rmp_serde::to_vec(message).map_or(0, |bytes| bytes.len())
 }

@@ -1,7 +1,7 @@
-//! The wire between namespaces: carries every packet, and loses, delays or cuts what a test says.
+//! Forwards packets between namespaces and injects loss, delay and partitions.
 //!
-//! A thread with a runtime of its own, so that a busy test slows no packet. Bounds: the kernel's queue of each device;
-//! [`CAPTURE_MAX`] bytes of captured packets. When it is dropped the devices are gone.
+//! The fabric has its own thread and runtime so that a busy test does not delay packets. Dropping
+//! it removes the devices.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -18,150 +18,148 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::packet::Nat;
-use super::packet::head;
+use super::packet::parse_header;
 
-/// Captured bytes; what comes later is only counted.
-const CAPTURE_MAX: usize = 64 << 20;
+/// Packets beyond this limit are counted but not captured.
+const MAX_CAPTURE_BYTES: usize = 64 << 20;
 
-/// What happens to packets. Packets of the test itself always pass.
+/// Fault settings and counters. Traffic to or from the test process is exempt from faults.
 #[derive(Debug, Default)]
-pub(crate) struct Rules {
-    /// From whom to whom nothing passes.
-    pub(crate) cuts: HashSet<(Ipv4Addr, Ipv4Addr)>,
-    /// Part of all packets that is lost, from 0 to 1.
+pub(crate) struct FabricState {
+    /// `(source, destination)` pairs whose packets are dropped.
+    pub(crate) blocked_pairs: HashSet<(Ipv4Addr, Ipv4Addr)>,
+    /// Packet loss probability, from 0 to 1.
     pub(crate) loss: f64,
-    /// Every packet is late by this, and by up to as much again.
+    /// Minimum delay. Jitter adds up to the same amount.
     pub(crate) delay: Duration,
-    /// Translated addresses. The inner ones cannot be reached from elsewhere.
+    /// NAT mappings. Other hosts cannot reach the inner addresses directly.
     pub(crate) nats: Vec<Nat>,
-    /// Whether packets are kept.
+    /// Enables packet capture.
     pub(crate) capture: bool,
-    host: Option<Ipv4Addr>,
-    random: u64,
-    seen: Seen,
+    harness_ip: Option<Ipv4Addr>,
+    rng_state: u64,
+    stats: TrafficStats,
 }
 
-/// What was carried.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Seen {
-    /// Packets delivered.
-    pub(crate) passed: u64,
-    /// Packets lost or cut.
+pub(crate) struct TrafficStats {
+    pub(crate) delivered: u64,
+    /// Packets dropped by random loss, a partition or NAT.
     pub(crate) dropped: u64,
     /// Payload of the largest UDP datagram, in bytes.
-    pub(crate) datagram_max: usize,
-    /// Packets that were pieces of larger ones.
+    pub(crate) max_datagram_size: usize,
+    /// Number of IP fragments.
     pub(crate) fragments: u64,
-    /// Captured packets, one after the other.
+    /// Captured packets, concatenated.
     pub(crate) captured: Vec<u8>,
 }
 
-impl Rules {
-    /// Where a packet goes, and how late; `None` when it is lost.
-    fn carry(&mut self, entered: Ipv4Addr, packet: &mut [u8]) -> Option<(Ipv4Addr, Duration)> {
-        let first = head(packet)?;
+impl FabricState {
+    /// Returns the packet's destination and delay, or `None` to drop it.
+    fn route(&mut self, source: Ipv4Addr, packet: &mut [u8]) -> Option<(Ipv4Addr, Duration)> {
+        let header = parse_header(packet)?;
         let nats = std::mem::take(&mut self.nats);
         for nat in &nats {
-            nat.leave(packet);
+            nat.translate_outbound(packet);
         }
-        let inside = nats.iter().any(|nat| *nat.inner.ip() == first.to && first.to != entered);
+        let bypasses_nat = nats.iter().any(|nat| *nat.inner.ip() == header.destination && header.destination != source);
         for nat in &nats {
-            nat.enter(packet);
+            nat.translate_inbound(packet);
         }
         self.nats = nats;
-        let to = head(packet)?.to;
-        self.seen.datagram_max = self.seen.datagram_max.max(first.datagram.unwrap_or(0));
-        self.seen.fragments += u64::from(first.fragment);
-        let own = Some(entered) == self.host || Some(to) == self.host;
-        if self.capture && !own && self.seen.captured.len() < CAPTURE_MAX {
-            self.seen.captured.extend_from_slice(packet);
+        let destination = parse_header(packet)?.destination;
+        self.stats.max_datagram_size = self.stats.max_datagram_size.max(header.udp_payload_len.unwrap_or(0));
+        self.stats.fragments += u64::from(header.is_fragment);
+        let is_harness_traffic = Some(source) == self.harness_ip || Some(destination) == self.harness_ip;
+        if self.capture && !is_harness_traffic && self.stats.captured.len() < MAX_CAPTURE_BYTES {
+            self.stats.captured.extend_from_slice(packet);
         }
-        let lost = !own && (inside || self.cuts.contains(&(entered, to)) || self.draw() < self.loss);
-        self.seen.dropped += u64::from(lost);
-        self.seen.passed += u64::from(!lost);
-        let delay = if own { Duration::ZERO } else { self.delay.mul_f64(1.0 + self.draw()) };
-        (!lost).then_some((to, delay))
+        let lost = !is_harness_traffic && (bypasses_nat || self.blocked_pairs.contains(&(source, destination)) || self.sample_uniform() < self.loss);
+        self.stats.dropped += u64::from(lost);
+        self.stats.delivered += u64::from(!lost);
+        let delay = if is_harness_traffic { Duration::ZERO } else { self.delay.mul_f64(1.0 + self.sample_uniform()) };
+        (!lost).then_some((destination, delay))
     }
 
-    /// A number from 0 to 1 (splitmix64).
-    fn draw(&mut self) -> f64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
+    /// Samples from `[0, 1)` with SplitMix64.
+    fn sample_uniform(&mut self) -> f64 {
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((z ^ (z >> 31)) >> 11) as f64 / (1u64 << 53) as f64
     }
 }
 
-/// The running wire.
+/// Handle to the forwarding thread.
 #[derive(Debug)]
 pub(crate) struct Fabric {
-    rules: Arc<Mutex<Rules>>,
-    plug: Option<mpsc::UnboundedSender<(Ipv4Addr, File)>>,
+    state: Arc<Mutex<FabricState>>,
+    device_tx: Option<mpsc::UnboundedSender<(Ipv4Addr, File)>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Fabric {
-    /// Starts with no ports. `host` is the address of the test itself.
-    pub(crate) fn start(host: Ipv4Addr, seed: u64) -> Self {
-        let rules = Arc::new(Mutex::new(Rules { host: Some(host), random: seed, ..Rules::default() }));
-        let (plug, ports) = mpsc::unbounded_channel();
-        let shared = rules.clone();
+    /// Starts a fabric with no devices. `harness_ip` is the address of the test process.
+    pub(crate) fn start(harness_ip: Ipv4Addr, seed: u64) -> Self {
+        let state = Arc::new(Mutex::new(FabricState { harness_ip: Some(harness_ip), rng_state: seed, ..FabricState::default() }));
+        let (device_tx, device_rx) = mpsc::unbounded_channel();
+        let shared = state.clone();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            runtime.block_on(run(&shared, ports));
+            runtime.block_on(run(&shared, device_rx));
         });
-        Self { rules, plug: Some(plug), thread: Some(thread) }
+        Self { state, device_tx: Some(device_tx), thread: Some(thread) }
     }
 
     /// Connects a device.
-    pub(crate) fn plug(&self, address: Ipv4Addr, device: File) {
-        let plug = self.plug.as_ref().expect("it runs");
-        plug.send((address, device)).expect("the wire's thread lives");
+    pub(crate) fn attach(&self, address: Ipv4Addr, device: File) {
+        let device_tx = self.device_tx.as_ref().expect("the sender exists until drop");
+        device_tx.send((address, device)).expect("the fabric thread should be running");
     }
 
-    /// Changes what happens to packets from now on.
-    pub(crate) fn rules<T>(&self, change: impl FnOnce(&mut Rules) -> T) -> T {
-        change(&mut self.rules.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Runs `change` with the state locked.
+    pub(crate) fn with_state<T>(&self, change: impl FnOnce(&mut FabricState) -> T) -> T {
+        change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What was carried up to now.
-    pub(crate) fn seen(&self) -> Seen {
-        self.rules(|rules| rules.seen.clone())
+    pub(crate) fn stats(&self) -> TrafficStats {
+        self.with_state(|state| state.stats.clone())
     }
 }
 
 impl Drop for Fabric {
     fn drop(&mut self) {
-        drop(self.plug.take());
+        drop(self.device_tx.take());
         if let Some(thread) = self.thread.take() {
-            let ended = thread.join();
-            assert!(ended.is_ok() || std::thread::panicking(), "the wire failed");
+            let result = thread.join();
+            assert!(result.is_ok() || std::thread::panicking(), "the fabric thread panicked");
         }
     }
 }
 
 type Ports = std::cell::RefCell<std::collections::HashMap<Ipv4Addr, std::rc::Rc<AsyncFd<File>>>>;
 
-async fn run(rules: &Arc<Mutex<Rules>>, mut plugged: mpsc::UnboundedReceiver<(Ipv4Addr, File)>) {
+async fn run(state: &Arc<Mutex<FabricState>>, mut device_rx: mpsc::UnboundedReceiver<(Ipv4Addr, File)>) {
     let ports = std::rc::Rc::new(Ports::default());
-    let all = tokio::task::LocalSet::new();
-    all.run_until(async {
+    let local_set = tokio::task::LocalSet::new();
+    local_set.run_until(async {
         let mut tasks = JoinSet::new();
-        while let Some((address, device)) = plugged.recv().await {
-            // SAFETY: `File` keeps its descriptor open and the same until the `AsyncFd` that owns it is dropped.
+        while let Some((address, device)) = device_rx.recv().await {
+            // SAFETY: `File` keeps its descriptor open and the same until the `AsyncFd` that owns
+            // it is dropped.
             let registered = unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) };
             let device = std::rc::Rc::new(registered.expect("a device"));
             ports.borrow_mut().insert(address, device.clone());
-            tasks.spawn_local(port(rules.clone(), ports.clone(), address, device));
+            tasks.spawn_local(forward_packets(state.clone(), ports.clone(), address, device));
         }
     })
     .await;
 }
 
-/// Carries what one device sends, until the device is gone.
-async fn port(
-    rules: Arc<Mutex<Rules>>,
+/// Forwards packets from one device until it is removed.
+async fn forward_packets(
+    state: Arc<Mutex<FabricState>>,
     ports: std::rc::Rc<Ports>,
     address: Ipv4Addr,
     device: std::rc::Rc<AsyncFd<File>>,
@@ -171,9 +169,9 @@ async fn port(
         let read = device.async_io(Interest::READABLE, |mut file| std::io::Read::read(&mut file, &mut buffer)).await;
         let Ok(length) = read else { return };
         let packet = &mut buffer[..length];
-        let carried = rules.lock().unwrap_or_else(PoisonError::into_inner).carry(address, packet);
-        let Some((to, delay)) = carried else { continue };
-        let Some(target) = ports.borrow().get(&to).cloned() else { continue };
+        let route = state.lock().unwrap_or_else(PoisonError::into_inner).route(address, packet);
+        let Some((destination, delay)) = route else { continue };
+        let Some(target) = ports.borrow().get(&destination).cloned() else { continue };
         if delay.is_zero() {
             deliver(&target, packet);
         } else {
@@ -186,8 +184,8 @@ async fn port(
     }
 }
 
-/// Writes a packet; a full queue or a device that is down loses it, as a real one does.
-fn deliver(to: &AsyncFd<File>, packet: &[u8]) {
-    let written = std::io::Write::write(&mut to.get_ref(), packet);
+/// Writes a packet, dropping it if the queue is full or the device is down.
+fn deliver(destination: &AsyncFd<File>, packet: &[u8]) {
+    let written = std::io::Write::write(&mut destination.get_ref(), packet);
     drop(written);
 }

@@ -1,7 +1,7 @@
-//! A network of its own for real processes: one namespace a node, every packet carried by the test.
+//! A virtual network with one namespace per node. The test process forwards every packet.
 //!
-//! [`cluster::Lab`] is what tests use. Needs root, `ip` of iproute2 and `/dev/net/tun`; where one is missing a test says
-//! so in one line, is counted in a file and passes. Nothing of the kernel's traffic control is needed.
+//! The entry point is [`cluster::NetworkCluster`]. It requires root, iproute2 and `/dev/net/tun`,
+//! but not kernel traffic control.
 
 pub(crate) mod observer;
 pub(crate) mod fabric;

@@ -1,22 +1,22 @@
-//! Network namespaces by `ip netns`, deleted with everything in them when their guard is dropped.
+//! RAII guards for `ip netns` network namespaces.
 
 use std::io::Write;
 use std::process::Command;
 use std::process::Stdio;
 
-/// Every namespace of these tests is called so, with the process and a number behind it.
+/// Namespaces are named `PREFIX-PID-INDEX`.
 const PREFIX: &str = "starling-test";
 
-/// A namespace. Dropping it ends the processes in it and deletes it.
+/// A network namespace. Dropping it kills its processes and deletes it.
 #[derive(Debug)]
 pub(crate) struct Namespace {
     name: String,
 }
 
 impl Namespace {
-    /// A new one; loopback is up, nothing else is there.
-    pub(crate) fn new(number: usize) -> Result<Self, String> {
-        let name = format!("{PREFIX}-{}-{number}", std::process::id());
+    /// Creates a namespace with only a loopback interface.
+    pub(crate) fn new(index: usize) -> Result<Self, String> {
+        let name = format!("{PREFIX}-{}-{index}", std::process::id());
         ip(&["netns", "add", &name])?;
         let namespace = Self { name };
         namespace.configure(&["link set lo up"])?;
@@ -27,7 +27,7 @@ impl Namespace {
         &self.name
     }
 
-    /// Runs lines of `ip` commands inside.
+    /// Runs a batch of `ip` commands in the namespace.
     pub(crate) fn configure(&self, lines: &[&str]) -> Result<(), String> {
         let mut child = Command::new("ip")
             .args(["-n", &self.name, "-batch", "-"])
@@ -50,7 +50,7 @@ impl Drop for Namespace {
     }
 }
 
-/// Runs `ip`; its first line of error otherwise.
+/// Runs `ip` and returns its stdout, or the first line of stderr on failure.
 pub(crate) fn ip(args: &[&str]) -> Result<String, String> {
     let out = Command::new("ip").args(args).stdin(Stdio::null()).output().map_err(|error| format!("ip: {error}"))?;
     if out.status.success() {
@@ -60,8 +60,8 @@ pub(crate) fn ip(args: &[&str]) -> Result<String, String> {
     Err(format!("ip {}: {}", args.join(" "), error.lines().next().unwrap_or_default()))
 }
 
-/// Deletes what test processes that are gone have left behind.
-pub(crate) fn sweep() {
+/// Deletes namespaces leaked by test processes that have exited.
+pub(crate) fn delete_stale() {
     let Ok(listed) = ip(&["netns", "list"]) else { return };
     for name in listed.lines().filter_map(|line| line.split(' ').next()) {
         let Some(owner) = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').nth(1)) else { continue };
@@ -71,13 +71,13 @@ pub(crate) fn sweep() {
     }
 }
 
-/// Ends the processes in a namespace and deletes it.
+/// Kills the processes in a namespace and deletes it.
 fn delete(name: &str) {
-    let inside = ip(&["netns", "pids", name]).unwrap_or_default();
-    let pids: Vec<&str> = inside.split_whitespace().collect();
+    let pid_list = ip(&["netns", "pids", name]).unwrap_or_default();
+    let pids: Vec<&str> = pid_list.split_whitespace().collect();
     if !pids.is_empty() {
         let killed = Command::new("kill").arg("-KILL").args(&pids).status();
-        eprintln!("{name}: ended {pids:?}: {killed:?}");
+        eprintln!("{name}: killed {pids:?}: {killed:?}");
     }
     if let Err(error) = ip(&["netns", "delete", name]) {
         eprintln!("{error}");

@@ -1,4 +1,4 @@
-//! Looks at nodes without being a member: their tables over links that are kept open.
+//! Queries nodes' membership and directory views over control links, without joining the cluster.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -22,190 +22,191 @@ use tokio::task::JoinSet;
 
 use crate::support::harness::Node;
 
-/// How long a node gets for an answer. A frozen node gives none.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The kept links. Cheap to clone.
+/// A pool of control links. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Eyes {
-    /// Read anew for each link: the keys in it may be rolled.
-    key: Arc<Path>,
-    links: Arc<AsyncMutex<HashMap<Spot, Arc<ControlClient>>>>,
+pub(crate) struct ClusterObserver {
+    /// Reloaded for each new link, because keys may have been rotated.
+    key_path: Arc<Path>,
+    links: Arc<AsyncMutex<HashMap<LinkKey, Arc<ControlClient>>>>,
 }
 
-/// A node's address and process: a new process at an old address needs a new link.
-type Spot = (SocketAddr, u32);
+/// Address and PID: a new process at the same address needs a new link.
+type LinkKey = (SocketAddr, u32);
 
-impl Eyes {
-    pub(crate) fn new(key: &Path) -> Self {
-        Self { key: key.into(), links: Arc::default() }
+impl ClusterObserver {
+    pub(crate) fn new(key_path: &Path) -> Self {
+        Self { key_path: key_path.into(), links: Arc::default() }
     }
 
-    /// The members as a node sees them; `None` when it does not answer.
-    pub(crate) async fn nodes(&self, at: &Node) -> Option<Vec<NodeRow>> {
-        self.ask(spot(at), op::NODES).await
+    /// Returns the node's member list, or `None` if the query fails.
+    pub(crate) async fn nodes(&self, target: &Node) -> Option<Vec<NodeRow>> {
+        self.query(link_key(target), op::NODES).await
     }
 
-    /// The instances as a node sees them.
-    pub(crate) async fn instances(&self, at: &Node) -> Option<Vec<InstanceRow>> {
-        self.ask(spot(at), op::INSTANCES).await
+    /// Returns the node's instance list, or `None` if the query fails.
+    pub(crate) async fn instances(&self, target: &Node) -> Option<Vec<InstanceRow>> {
+        self.query(link_key(target), op::INSTANCES).await
     }
 
-    async fn ask<T: DeserializeOwned>(&self, at: Spot, op: &str) -> Option<T> {
-        let asked = async {
-            let kept = self.links.lock().await.get(&at).cloned();
-            let link = match kept {
+    async fn query<T: DeserializeOwned>(&self, target: LinkKey, op: &str) -> Option<T> {
+        let request = async {
+            let cached = self.links.lock().await.get(&target).cloned();
+            let link = match cached {
                 Some(link) => link,
                 None => {
-                    let keys = KeyRing::load(&self.key).ok()?;
-                    let link = Arc::new(ControlClient::connect(at.0, &keys).await.ok()?);
-                    self.links.lock().await.insert(at, link.clone());
+                    let keys = KeyRing::load(&self.key_path).ok()?;
+                    let link = Arc::new(ControlClient::connect(target.0, &keys).await.ok()?);
+                    self.links.lock().await.insert(target, link.clone());
                     link
                 }
             };
-            link.call(op, Bytes::new(), ANSWER_WITHIN).await.ok()
+            link.call(op, Bytes::new(), QUERY_TIMEOUT).await.ok()
         };
-        let answer = tokio::time::timeout(ANSWER_WITHIN, asked).await.ok().flatten();
-        match answer {
-            Some(answer) => rmp_serde::from_slice(&answer).ok(),
+        let response = tokio::time::timeout(QUERY_TIMEOUT, request).await.ok().flatten();
+        match response {
+            Some(response) => rmp_serde::from_slice(&response).ok(),
             None => {
-                self.links.lock().await.remove(&at);
+                self.links.lock().await.remove(&target);
                 None
             }
         }
     }
 
-    /// Whether these nodes see exactly these members, each once and alive; else what is wrong.
-    pub(crate) async fn one_cluster(&self, nodes: &[&Node], names: &[&str]) -> Result<(), String> {
+    /// Checks that every node lists exactly `names`, all alive.
+    pub(crate) async fn check_membership(&self, nodes: &[&Node], names: &[&str]) -> Result<(), String> {
         let mut names = names.to_vec();
         names.sort_unstable();
         for node in nodes {
-            let Some(rows) = self.nodes(node).await else { return Err(format!("{} does not answer", node.name)) };
-            let seen: Vec<(&str, &str)> = rows.iter().map(|row| (row.name.as_str(), row.state.as_str())).collect();
-            let all = seen.len() == names.len()
-                && seen.iter().zip(&names).all(|((name, state), expected)| name == expected && *state == "alive");
-            if !all {
-                return Err(format!("{} sees {seen:?}, not {names:?}", node.name));
+            let Some(rows) = self.nodes(node).await else { return Err(format!("{} does not respond", node.name)) };
+            let members: Vec<(&str, &str)> = rows.iter().map(|row| (row.name.as_str(), row.state.as_str())).collect();
+            let converged = members.len() == names.len()
+                && members.iter().zip(&names).all(|((name, state), expected)| name == expected && *state == "alive");
+            if !converged {
+                return Err(format!("{} sees {members:?}, not {names:?}", node.name));
             }
         }
         Ok(())
     }
 
-    /// Whether these nodes list the same instances, each once, all of living members and serving; else what is wrong.
-    pub(crate) async fn same_instances(&self, nodes: &[&Node], count: usize) -> Result<(), String> {
+    /// Checks that every node lists `count` distinct instances, all serving on live members.
+    pub(crate) async fn check_instances(&self, nodes: &[&Node], count: usize) -> Result<(), String> {
         for node in nodes {
-            let Some(rows) = self.instances(node).await else { return Err(format!("{} does not answer", node.name)) };
-            let mut seen: Vec<(&str, &str)> =
+            let Some(rows) = self.instances(node).await else { return Err(format!("{} does not respond", node.name)) };
+            let mut instances: Vec<(&str, &str)> =
                 rows.iter().map(|row| (row.endpoint.as_str(), row.node.as_str())).collect();
-            let listed = seen.len();
-            seen.dedup();
-            let well = rows.iter().all(|row| row.node_state == "alive" && row.lifecycle == "serving");
-            if listed != count || seen.len() != count || !well {
-                return Err(format!("{} lists {rows:?}, not {count} that serve", node.name));
+            let listed = instances.len();
+            instances.dedup();
+            let all_serving = rows.iter().all(|row| row.node_state == "alive" && row.lifecycle == "serving");
+            if listed != count || instances.len() != count || !all_serving {
+                return Err(format!("{} lists {rows:?}, expected {count} serving instances", node.name));
             }
         }
         Ok(())
     }
 
-    /// Follows how `observers` see `subjects` until the watch ends.
-    pub(crate) fn watch(&self, observers: &[&Node], subjects: &[&str]) -> Watch {
-        let seen: Arc<Mutex<BTreeMap<Lapse, Duration>>> = Arc::default();
-        let looks: Arc<Mutex<BTreeMap<String, u64>>> = Arc::default();
+    /// Polls `observers` in the background and records any of `subjects` that is not alive.
+    pub(crate) fn watch(&self, observers: &[&Node], subjects: &[&str]) -> MembershipWatch {
+        let observations: Arc<Mutex<BTreeMap<FailureObservation, Duration>>> = Arc::default();
+        let poll_counts: Arc<Mutex<BTreeMap<String, u64>>> = Arc::default();
         let mut tasks = JoinSet::new();
-        let begun = Instant::now();
+        let started = Instant::now();
         for observer in observers {
-            let (eyes, at, name) = (self.clone(), spot(observer), observer.name.clone());
+            let (client, target, name) = (self.clone(), link_key(observer), observer.name.clone());
             let subjects: Vec<String> = subjects.iter().map(|subject| (*subject).to_owned()).collect();
-            let (seen, looks) = (seen.clone(), looks.clone());
+            let (observations, poll_counts) = (observations.clone(), poll_counts.clone());
             tasks.spawn(async move {
                 loop {
-                    if let Some(rows) = eyes.ask::<Vec<NodeRow>>(at, op::NODES).await {
-                        *looks.lock().unwrap_or_else(PoisonError::into_inner).entry(name.clone()).or_default() += 1;
+                    if let Some(rows) = client.query::<Vec<NodeRow>>(target, op::NODES).await {
+                        *poll_counts.lock().unwrap_or_else(PoisonError::into_inner).entry(name.clone()).or_default() += 1;
                         for subject in &subjects {
                             let row = rows.iter().find(|row| row.name == *subject);
                             let state = row.map_or("down", |row| row.state.as_str());
                             if state != "alive" {
-                                let lapse =
-                                    Lapse { observer: name.clone(), subject: subject.clone(), state: state.to_owned() };
-                                let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-                                seen.entry(lapse).or_insert(begun.elapsed());
+                                let observation =
+                                    FailureObservation { observer: name.clone(), subject: subject.clone(), state: state.to_owned() };
+                                let mut observations = observations.lock().unwrap_or_else(PoisonError::into_inner);
+                                observations.entry(observation).or_insert(started.elapsed());
                             }
                         }
                     }
-                    tokio::time::sleep(LOOK_EVERY * 4).await;
+                    tokio::time::sleep(POLL_INTERVAL * 4).await;
                 }
             });
         }
-        Watch { seen, looks, tasks }
+        MembershipWatch { observations, poll_counts, tasks }
     }
 }
 
-fn spot(node: &Node) -> Spot {
+fn link_key(node: &Node) -> LinkKey {
     (node.address.parse().expect("an address"), node.pid)
 }
 
-/// A subject that was seen in another state than alive.
+/// Records that `observer` saw `subject` in a state other than alive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Lapse {
+pub(crate) struct FailureObservation {
     pub(crate) observer: String,
     pub(crate) subject: String,
     /// `suspect`, `unreachable`, or `down` when it was not listed.
     pub(crate) state: String,
 }
 
-/// A watch in the background; it ends when it is dropped.
+/// Background membership polling that stops on drop.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    seen: Arc<Mutex<BTreeMap<Lapse, Duration>>>,
-    looks: Arc<Mutex<BTreeMap<String, u64>>>,
+pub(crate) struct MembershipWatch {
+    observations: Arc<Mutex<BTreeMap<FailureObservation, Duration>>>,
+    poll_counts: Arc<Mutex<BTreeMap<String, u64>>>,
     tasks: JoinSet<()>,
 }
 
-impl Watch {
-    /// Ends the watch: who was not seen alive by whom, each once with the time of its first sight.
-    pub(crate) fn end(mut self) -> Vec<(Lapse, Duration)> {
+impl MembershipWatch {
+    /// Stops polling and returns each distinct observation with the time it first occurred.
+    pub(crate) fn finish(mut self) -> Vec<(FailureObservation, Duration)> {
         self.tasks.abort_all();
-        let looks = self.looks.lock().unwrap_or_else(PoisonError::into_inner);
-        assert!(!looks.is_empty() && looks.values().all(|looks| *looks > 3), "too few looks: {looks:?}");
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.iter().map(|(lapse, first)| (lapse.clone(), *first)).collect()
+        let poll_counts = self.poll_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        assert!(!poll_counts.is_empty() && poll_counts.values().all(|count| *count > 3), "too few successful polls: {poll_counts:?}");
+        let observations = self.observations.lock().unwrap_or_else(PoisonError::into_inner);
+        observations.iter().map(|(observation, first_observed)| (observation.clone(), *first_observed)).collect()
     }
 }
 
-/// Asks until nothing is wrong; how long it took. Fails with what was wrong last after `within`.
-pub(crate) async fn settled<F: Future<Output = Result<(), String>>>(
-    what: &str,
-    within: Duration,
-    state: impl FnMut() -> F,
+/// Polls until `check` passes and returns the elapsed time. Panics with the last error after
+/// `timeout`.
+pub(crate) async fn wait_until_ok<F: Future<Output = Result<(), String>>>(
+    description: &str,
+    timeout: Duration,
+    check: impl FnMut() -> F,
 ) -> Duration {
-    settled_for(what, within, Duration::ZERO, state).await
+    wait_until_stable(description, timeout, Duration::ZERO, check).await
 }
 
-/// Asks until nothing is wrong for as long as `hold`; how long it took until nothing was wrong any more.
-pub(crate) async fn settled_for<F: Future<Output = Result<(), String>>>(
-    what: &str,
-    within: Duration,
-    hold: Duration,
-    mut state: impl FnMut() -> F,
+/// Polls until `check` has passed continuously for `stable_period`. Returns the time until that
+/// period began.
+pub(crate) async fn wait_until_stable<F: Future<Output = Result<(), String>>>(
+    description: &str,
+    timeout: Duration,
+    stable_period: Duration,
+    mut check: impl FnMut() -> F,
 ) -> Duration {
-    let begun = Instant::now();
-    let mut well: Option<Duration> = None;
+    let started = Instant::now();
+    let mut ok_since: Option<Duration> = None;
     loop {
-        match state().await {
+        match check().await {
             Ok(()) => {
-                let since = *well.get_or_insert(begun.elapsed());
-                if begun.elapsed().saturating_sub(since) >= hold {
+                let since = *ok_since.get_or_insert(started.elapsed());
+                if started.elapsed().saturating_sub(since) >= stable_period {
                     return since;
                 }
             }
-            Err(wrong) => {
-                if let Some(since) = well.take() {
-                    eprintln!("{what}: well after {since:?}, wrong after {:?}: {wrong}", begun.elapsed());
+            Err(error) => {
+                if let Some(since) = ok_since.take() {
+                    eprintln!("{description}: passed at {since:?}, failed again at {:?}: {error}", started.elapsed());
                 }
-                assert!(begun.elapsed() < within, "not within {within:?}: {what}: {wrong}");
+                assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until {description}: {error}");
             }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What the network must know of an IPv4 packet, and address translation. Pure.
+//! IPv4 header parsing and NAT.
 
 use std::net::Ipv4Addr;
 use std::net::SocketAddrV4;
@@ -6,34 +6,32 @@ use std::net::SocketAddrV4;
 const UDP: u8 = 17;
 const TCP: u8 = 6;
 
-/// The ends and the kind of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Head {
-    pub(crate) from: Ipv4Addr,
-    pub(crate) to: Ipv4Addr,
-    /// Length of the payload of a UDP datagram that came in one packet.
-    pub(crate) datagram: Option<usize>,
-    /// A piece of a larger packet.
-    pub(crate) fragment: bool,
-    header: usize,
+pub(crate) struct Ipv4Header {
+    pub(crate) source: Ipv4Addr,
+    pub(crate) destination: Ipv4Addr,
+    /// Set only for unfragmented UDP datagrams.
+    pub(crate) udp_payload_len: Option<usize>,
+    pub(crate) is_fragment: bool,
+    header_len: usize,
     protocol: u8,
 }
 
-/// Reads a packet; `None` when it is not a whole IPv4 packet.
-pub(crate) fn head(packet: &[u8]) -> Option<Head> {
+/// Returns `None` unless `packet` starts with a complete IPv4 header.
+pub(crate) fn parse_header(packet: &[u8]) -> Option<Ipv4Header> {
     let first = *packet.first()?;
-    let header = usize::from(first & 15) * 4;
-    if first >> 4 != 4 || header < 20 || packet.len() < header {
+    let header_len = usize::from(first & 15) * 4;
+    if first >> 4 != 4 || header_len < 20 || packet.len() < header_len {
         return None;
     }
-    let address = |at: usize| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]);
-    let fragment = word(packet, 6) & 0x3fff != 0;
+    let address = |offset: usize| Ipv4Addr::new(packet[offset], packet[offset + 1], packet[offset + 2], packet[offset + 3]);
+    let is_fragment = read_u16(packet, 6) & 0x3fff != 0;
     let protocol = packet[9];
-    let datagram = (protocol == UDP && !fragment).then(|| packet.len().saturating_sub(header + 8));
-    Some(Head { from: address(12), to: address(16), datagram, fragment, header, protocol })
+    let udp_payload_len = (protocol == UDP && !is_fragment).then(|| packet.len().saturating_sub(header_len + 8));
+    Some(Ipv4Header { source: address(12), destination: address(16), udp_payload_len, is_fragment, header_len, protocol })
 }
 
-/// One inner machine behind an outer address. One port is translated to another; the others keep their number.
+/// One-to-one NAT that remaps one port and preserves all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Nat {
     pub(crate) inner: SocketAddrV4,
@@ -41,64 +39,65 @@ pub(crate) struct Nat {
 }
 
 impl Nat {
-    /// A packet of the inner machine leaves under the outer address.
-    pub(crate) fn leave(&self, packet: &mut [u8]) -> bool {
+    /// Rewrites a matching source address. Returns whether the packet was translated.
+    pub(crate) fn translate_outbound(&self, packet: &mut [u8]) -> bool {
         rewrite(packet, 12, 0, self.inner, self.outer)
     }
 
-    /// A packet to the outer address goes to the inner machine.
-    pub(crate) fn enter(&self, packet: &mut [u8]) -> bool {
+    /// Rewrites a matching destination address. Returns whether the packet was translated.
+    pub(crate) fn translate_inbound(&self, packet: &mut [u8]) -> bool {
         rewrite(packet, 16, 2, self.outer, self.inner)
     }
 }
 
-/// Replaces the address at `at` of the header and the port at `port` behind it, and mends the checksums.
-fn rewrite(packet: &mut [u8], at: usize, port: usize, from: SocketAddrV4, to: SocketAddrV4) -> bool {
-    let Some(head) = head(packet) else { return false };
-    if packet[at..at + 4] != from.ip().octets() || head.fragment {
+/// Rewrites an address and port and updates the checksums. `port_offset` is relative to the
+/// transport header.
+fn rewrite(packet: &mut [u8], address_offset: usize, port_offset: usize, from: SocketAddrV4, to: SocketAddrV4) -> bool {
+    let Some(header) = parse_header(packet) else { return false };
+    if packet[address_offset..address_offset + 4] != from.ip().octets() || header.is_fragment {
         return false;
     }
-    let sum = match head.protocol {
-        TCP => head.header + 16,
-        UDP => head.header + 6,
+    let checksum_offset = match header.protocol {
+        TCP => header.header_len + 16,
+        UDP => header.header_len + 6,
         _ => return false,
     };
-    if packet.len() < sum + 2 {
+    if packet.len() < checksum_offset + 2 {
         return false;
     }
-    let port = head.header + port;
-    let mut changes = [(at, 0), (at + 2, 0), (port, word(packet, port))];
+    let port_offset = header.header_len + port_offset;
+    let mut changes = [(address_offset, 0), (address_offset + 2, 0), (port_offset, read_u16(packet, port_offset))];
     for (n, change) in changes.iter_mut().take(2).enumerate() {
         change.1 = u16::from_be_bytes([to.ip().octets()[2 * n], to.ip().octets()[2 * n + 1]]);
     }
     if changes[2].1 == from.port() {
         changes[2].1 = to.port();
     }
-    for (place, new) in changes {
-        let old = word(packet, place);
-        // A UDP checksum of zero says that there is none.
-        if head.protocol == TCP || word(packet, sum) != 0 {
-            put(packet, sum, mended(word(packet, sum), old, new));
+    for (field_offset, new) in changes {
+        let old = read_u16(packet, field_offset);
+        // A zero UDP checksum means that checksumming is disabled.
+        if header.protocol == TCP || read_u16(packet, checksum_offset) != 0 {
+            write_u16(packet, checksum_offset, update_checksum(read_u16(packet, checksum_offset), old, new));
         }
-        if place < head.header {
-            put(packet, 10, mended(word(packet, 10), old, new));
+        if field_offset < header.header_len {
+            write_u16(packet, 10, update_checksum(read_u16(packet, 10), old, new));
         }
-        put(packet, place, new);
+        write_u16(packet, field_offset, new);
     }
     true
 }
 
-fn word(packet: &[u8], at: usize) -> u16 {
-    u16::from_be_bytes([packet[at], packet[at + 1]])
+fn read_u16(packet: &[u8], offset: usize) -> u16 {
+    u16::from_be_bytes([packet[offset], packet[offset + 1]])
 }
 
-fn put(packet: &mut [u8], at: usize, value: u16) {
-    packet[at..at + 2].copy_from_slice(&value.to_be_bytes());
+fn write_u16(packet: &mut [u8], offset: usize, value: u16) {
+    packet[offset..offset + 2].copy_from_slice(&value.to_be_bytes());
 }
 
-/// The one's-complement checksum after one word has changed (RFC 1624).
-fn mended(sum: u16, old: u16, new: u16) -> u16 {
-    let mut total = u32::from(!sum) + u32::from(!old) + u32::from(new);
+/// Incrementally updates a one's-complement checksum (RFC 1624).
+fn update_checksum(checksum: u16, old: u16, new: u16) -> u16 {
+    let mut total = u32::from(!checksum) + u32::from(!old) + u32::from(new);
     while total > 0xffff {
         total = (total & 0xffff) + (total >> 16);
     }
@@ -108,22 +107,22 @@ fn mended(sum: u16, old: u16, new: u16) -> u16 {
 mod tests {
     use super::*;
 
-    fn sum(words: impl Iterator<Item = u16>) -> u16 {
-        let mut total: u32 = words.map(u32::from).sum();
+    fn checksum(be_u16s: impl Iterator<Item = u16>) -> u16 {
+        let mut total: u32 = be_u16s.map(u32::from).sum();
         while total > 0xffff {
             total = (total & 0xffff) + (total >> 16);
         }
         !(total as u16)
     }
 
-    fn words(bytes: &[u8]) -> impl Iterator<Item = u16> + '_ {
+    fn be_u16s(bytes: &[u8]) -> impl Iterator<Item = u16> + '_ {
         bytes.chunks(2).map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))
     }
 
-    /// The checksum over pseudo header and datagram, zero when the one in the packet is right.
-    fn off(packet: &[u8]) -> (u16, u16) {
-        let pseudo = words(&packet[12..20]).chain([u16::from(packet[9]), (packet.len() - 20) as u16]);
-        (sum(words(&packet[..20])), sum(pseudo.chain(words(&packet[20..]))))
+    /// Computes the IP and UDP checksums. Both are zero for a valid packet.
+    fn checksum_residuals(packet: &[u8]) -> (u16, u16) {
+        let pseudo = be_u16s(&packet[12..20]).chain([u16::from(packet[9]), (packet.len() - 20) as u16]);
+        (checksum(be_u16s(&packet[..20])), checksum(pseudo.chain(be_u16s(&packet[20..]))))
     }
 
     fn datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Vec<u8> {
@@ -138,37 +137,37 @@ mod tests {
         packet.extend((length - 20).to_be_bytes());
         packet.extend([0, 0]);
         packet.extend(payload);
-        let (ip, udp) = off(&packet);
-        put(&mut packet, 10, ip);
-        put(&mut packet, 26, udp);
+        let (ip, udp) = checksum_residuals(&packet);
+        write_u16(&mut packet, 10, ip);
+        write_u16(&mut packet, 26, udp);
         packet
     }
 
-    fn at(text: &str) -> SocketAddrV4 {
+    fn addr(text: &str) -> SocketAddrV4 {
         text.parse().unwrap()
     }
 
     #[test]
-    fn a_translated_packet_has_right_checksums_and_comes_back_the_same_way() {
-        let nat = Nat { inner: at("10.1.0.5:7500"), outer: at("10.1.0.99:7400") };
-        let mut packet = datagram(at("10.1.0.5:7500"), at("10.1.0.1:7400"), b"odd sized");
-        assert_eq!(off(&packet), (0, 0));
-        assert!(nat.leave(&mut packet));
-        assert_eq!(packet, datagram(at("10.1.0.99:7400"), at("10.1.0.1:7400"), b"odd sized"));
-        let mut answer = datagram(at("10.1.0.1:7400"), at("10.1.0.99:7400"), b"answer");
-        assert!(nat.enter(&mut answer) && !nat.leave(&mut answer));
-        assert_eq!(answer, datagram(at("10.1.0.1:7400"), at("10.1.0.5:7500"), b"answer"));
+    fn nat_translates_both_directions_with_valid_checksums() {
+        let nat = Nat { inner: addr("10.1.0.5:7500"), outer: addr("10.1.0.99:7400") };
+        let mut packet = datagram(addr("10.1.0.5:7500"), addr("10.1.0.1:7400"), b"odd sized");
+        assert_eq!(checksum_residuals(&packet), (0, 0));
+        assert!(nat.translate_outbound(&mut packet));
+        assert_eq!(packet, datagram(addr("10.1.0.99:7400"), addr("10.1.0.1:7400"), b"odd sized"));
+        let mut reply = datagram(addr("10.1.0.1:7400"), addr("10.1.0.99:7400"), b"answer");
+        assert!(nat.translate_inbound(&mut reply) && !nat.translate_outbound(&mut reply));
+        assert_eq!(reply, datagram(addr("10.1.0.1:7400"), addr("10.1.0.5:7500"), b"answer"));
     }
 
     #[test]
-    fn only_whole_datagrams_have_a_length_and_other_packets_are_left_alone() {
-        let packet = datagram(at("10.1.0.5:1"), at("10.1.0.1:2"), &[7; 100]);
-        assert_eq!(head(&packet).unwrap().datagram, Some(100));
-        let mut piece = packet.clone();
-        piece[6] = 0x20;
-        let read = head(&piece).unwrap();
-        assert!(read.fragment && read.datagram.is_none());
-        assert_eq!(head(&[0x60; 40]), None);
-        assert_eq!(head(&packet[..12]), None);
+    fn parser_flags_fragments_and_rejects_invalid_headers() {
+        let packet = datagram(addr("10.1.0.5:1"), addr("10.1.0.1:2"), &[7; 100]);
+        assert_eq!(parse_header(&packet).unwrap().udp_payload_len, Some(100));
+        let mut fragment = packet.clone();
+        fragment[6] = 0x20;
+        let header = parse_header(&fragment).unwrap();
+        assert!(header.is_fragment && header.udp_payload_len.is_none());
+        assert_eq!(parse_header(&[0x60; 40]), None);
+        assert_eq!(parse_header(&packet[..12]), None);
     }
 }

@@ -1,5 +1,4 @@
-//! Opens a network device whose other side is this process: packets sent to it are read here, packets written here
-//! arrive at it. It is gone when the file is closed, however the process ends.
+//! Creates TUN devices. The kernel removes a device when its file closes, even after a crash.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +10,7 @@ use rustix::ioctl::ioctl;
 
 /// `TUNSETIFF` of linux/if_tun.h.
 const SET_INTERFACE: Opcode = 0x4004_54ca;
-/// Packets without Ethernet and without a lead-in: `IFF_TUN | IFF_NO_PI`.
+/// `IFF_TUN | IFF_NO_PI`: raw IP packets without a packet information header.
 const FLAGS: u16 = 0x1001;
 /// `O_NONBLOCK`.
 const NON_BLOCKING: i32 = 0o4000;
@@ -22,19 +21,19 @@ const NON_BLOCKING: i32 = 0o4000;
 struct InterfaceRequest {
     name: [u8; 16],
     flags: u16,
-    rest: [u8; 22],
+    padding: [u8; 22],
 }
 
-/// A new device of this name, in the network of this process.
+/// Creates a TUN device in the current network namespace.
 pub(crate) fn open(name: &str) -> io::Result<File> {
     let file = File::options().read(true).write(true).custom_flags(NON_BLOCKING).open("/dev/net/tun")?;
-    let mut request = InterfaceRequest { name: [0; 16], flags: FLAGS, rest: [0; 22] };
-    let Some(place) = request.name[..15].get_mut(..name.len()) else {
+    let mut request = InterfaceRequest { name: [0; 16], flags: FLAGS, padding: [0; 22] };
+    let Some(name_buffer) = request.name[..15].get_mut(..name.len()) else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "a device name has at most 15 bytes"));
     };
-    place.copy_from_slice(name.as_bytes());
-    // SAFETY: TUNSETIFF reads a `struct ifreq` (40 bytes), and `InterfaceRequest` has its size and layout; it changes
-    // nothing but the state behind this file descriptor.
+    name_buffer.copy_from_slice(name.as_bytes());
+    // SAFETY: TUNSETIFF reads a `struct ifreq` (40 bytes), and `InterfaceRequest` has its size and
+    // layout; it changes nothing but the state behind this file descriptor.
     unsafe { ioctl(&file, Setter::<SET_INTERFACE, InterfaceRequest>::new(request)) }?;
     Ok(file)
 }

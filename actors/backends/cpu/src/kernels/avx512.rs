@@ -1,82 +1,81 @@
-//! The kernels for AVX-512 with VNNI.
+//! Kernels for AVX-512 with VNNI.
 //!
-//! A register holds all 16 rows of a panel; one instruction multiplies four columns of each with eight-bit
-//! activations, or two with sixteen-bit ones, and adds into 32 bits. For bytes it wants unsigned weights: eight-bit
-//! ones get 128 added and 128 times the activations' sum taken off again, exact in integers. A tile is 16 rows by up
-//! to eight columns.
+//! A register holds all 16 rows of a panel, and a tile has up to eight columns. One instruction
+//! accumulates four i8 or two i16 products per row. `vpdpbusd` needs unsigned weights, so Q8
+//! weights are biased by 128 and 128 times the activation sum is subtracted afterwards, which is
+//! exact.
 
 use std::arch::x86_64::*;
 
-use super::Columns;
-use super::ColumnsOut;
+use super::QuantizedActivations;
+use super::ActivationWriter;
 use super::Kernels;
 use super::avx2;
 use super::generic;
-use super::generic::Attend;
-use super::generic::AttendScratch;
+use super::generic::AttentionTask;
+use super::generic::AttentionScratch;
 use super::prefetch;
-use crate::quantization::BLOCK;
-use crate::repack::Form;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::QuantFormat;
 use crate::repack::PANEL_ROWS;
-use crate::repack::Q4_NUMBERS;
-use crate::repack::Q8_NUMBERS;
-use crate::repack::STEP;
-use crate::repack::VECTOR;
+use crate::repack::Q4_QUANT_BYTES;
+use crate::repack::Q8_QUANT_BYTES;
+use crate::repack::STEP_COLUMNS;
+use crate::repack::VECTOR_BYTES;
 
 /// Steps of four columns in a block.
-const STEPS: usize = BLOCK / STEP;
+const I8_STEPS: usize = QUANT_BLOCK / STEP_COLUMNS;
 /// Steps of two columns in a block, for sixteen-bit activations.
-const WORD_STEPS: usize = 2 * STEPS;
-/// Columns of one tile.
-const TILE: usize = 8;
+const I16_STEPS: usize = 2 * I8_STEPS;
+const TILE_COLUMNS: usize = 8;
 
 pub(super) fn kernels() -> Kernels {
     Kernels {
         name: "avx512",
-        q4x8: q4::<STEPS>,
-        q8x8: q8::<STEPS>,
-        q4x16: q4::<WORD_STEPS>,
-        q8x16: q8::<WORD_STEPS>,
+        q4x8: matmul_q4::<I8_STEPS>,
+        q8x8: matmul_q8::<I8_STEPS>,
+        q4x16: matmul_q4::<I16_STEPS>,
+        q8x16: matmul_q8::<I16_STEPS>,
         quantize,
         norm_scale,
-        scaled_by,
+        apply_norm,
         silu_mul,
-        rotate,
-        attend,
+        apply_rope,
+        attention,
     }
 }
 
-/// The numbers of a block, one register for each four bytes of activations, and what they are scaled with.
-struct Weights<const N: usize> {
-    /// For bytes of activations unsigned bytes, for words signed words.
+/// One panel block, with a register for every four bytes of activations.
+struct UnpackedBlock<const N: usize> {
+    /// u8 weights for i8 activations, or i16 weights for i16 activations.
     steps: [__m512i; N],
     scale: __m512,
-    /// Four-bit weights: the offset. Eight-bit weights: unused.
+    /// Unused for Q8.
     offset: __m512,
 }
 
 /// # Safety
-/// `at + 32 <= bytes.len()`.
+/// `pos + 32 <= bytes.len()`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
-unsafe fn halves(bytes: &[u8], at: usize) -> __m512 {
-    debug_assert!(at + 32 <= bytes.len());
-    // SAFETY: the caller's promise; unaligned loads are allowed.
-    unsafe { _mm512_cvtph_ps(_mm256_loadu_si256(bytes.as_ptr().add(at).cast())) }
+unsafe fn load_f16x16(bytes: &[u8], pos: usize) -> __m512 {
+    debug_assert!(pos + 32 <= bytes.len());
+    // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
+    unsafe { _mm512_cvtph_ps(_mm256_loadu_si256(bytes.as_ptr().add(pos).cast())) }
 }
 
-/// Four-bit weights as bytes, or as words in the order of the activations.
+/// Unpacks Q4 weights to u8 or i16, in activation order.
 ///
 /// # Safety
 /// `block` is one panel block of four-bit weights.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
-unsafe fn q4_weights<const N: usize>(block: &[u8]) -> Weights<N> {
+unsafe fn unpack_q4<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
     let mut steps = [_mm512_setzero_si512(); N];
-    for pair in 0..STEPS / 2 {
+    for pair in 0..I8_STEPS / 2 {
         // SAFETY: a block has 256 packed bytes.
-        let packed = unsafe { _mm512_loadu_si512(block.as_ptr().add(pair * VECTOR).cast()) };
-        if N == WORD_STEPS {
+        let packed = unsafe { _mm512_loadu_si512(block.as_ptr().add(pair * VECTOR_BYTES).cast()) };
+        if N == I16_STEPS {
             let low = _mm512_set1_epi16(15);
             steps[4 * pair] = _mm512_and_si512(packed, low);
             steps[4 * pair + 1] = _mm512_and_si512(_mm512_srli_epi16::<8>(packed), low);
@@ -88,86 +87,86 @@ unsafe fn q4_weights<const N: usize>(block: &[u8]) -> Weights<N> {
             steps[2 * pair + 1] = _mm512_and_si512(_mm512_srli_epi16::<4>(packed), low);
         }
     }
-    // SAFETY: scales and offsets follow the numbers, 32 bytes each.
-    unsafe { Weights { steps, scale: halves(block, Q4_NUMBERS), offset: halves(block, Q4_NUMBERS + 2 * PANEL_ROWS) } }
+    // SAFETY: scales and offsets follow the quants, 32 bytes each.
+    unsafe { UnpackedBlock { steps, scale: load_f16x16(block, Q4_QUANT_BYTES), offset: load_f16x16(block, Q4_QUANT_BYTES + 2 * PANEL_ROWS) } }
 }
 
-/// Eight-bit weights as bytes with 128 added, or as words, even bytes before odd ones.
+/// Unpacks Q8 weights to u8 biased by 128, or to i16 with even bytes before odd ones.
 ///
 /// # Safety
 /// `block` is one panel block of eight-bit weights.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
-unsafe fn q8_weights<const N: usize>(block: &[u8]) -> Weights<N> {
+unsafe fn unpack_q8<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
     let mut steps = [_mm512_setzero_si512(); N];
-    for step in 0..STEPS {
-        // SAFETY: a block has 512 bytes of numbers.
-        let bytes = unsafe { _mm512_loadu_si512(block.as_ptr().add(step * VECTOR).cast()) };
-        if N == WORD_STEPS {
+    for step in 0..I8_STEPS {
+        // SAFETY: a block has 512 bytes of quants.
+        let bytes = unsafe { _mm512_loadu_si512(block.as_ptr().add(step * VECTOR_BYTES).cast()) };
+        if N == I16_STEPS {
             steps[2 * step] = _mm512_srai_epi16::<8>(_mm512_slli_epi16::<8>(bytes));
             steps[2 * step + 1] = _mm512_srai_epi16::<8>(bytes);
         } else {
             steps[step] = _mm512_xor_si512(bytes, _mm512_set1_epi8(-128));
         }
     }
-    // SAFETY: scales follow the numbers.
-    unsafe { Weights { steps, scale: halves(block, Q8_NUMBERS), offset: _mm512_setzero_ps() } }
+    // SAFETY: scales follow the quants.
+    unsafe { UnpackedBlock { steps, scale: load_f16x16(block, Q8_QUANT_BYTES), offset: _mm512_setzero_ps() } }
 }
 
-/// Four bytes of the activations of block `at`.
+/// Broadcasts four bytes of activation block `pos` to every lane.
 ///
 /// # Safety
-/// `at` is below the blocks of `x`, whose width is that of `N`, and `step < N`.
+/// `pos` is in bounds, the precision of `x` matches `N`, and `step < N`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
-unsafe fn spread<const N: usize>(x: &Columns, at: usize, step: usize) -> __m512i {
-    debug_assert!(step < N && at < if N == WORD_STEPS { x.words.len() } else { x.bytes.len() });
-    // SAFETY: the caller's promise; the read is unaligned.
+unsafe fn broadcast<const N: usize>(x: &QuantizedActivations, pos: usize, step: usize) -> __m512i {
+    debug_assert!(step < N && pos < if N == I16_STEPS { x.quants_i16.len() } else { x.quants_i8.len() });
+    // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe {
-        let numbers: *const i32 =
-            if N == WORD_STEPS { x.words.as_ptr().add(at).cast() } else { x.bytes.as_ptr().add(at).cast() };
-        _mm512_set1_epi32(numbers.add(step).read_unaligned())
+        let quants: *const i32 =
+            if N == I16_STEPS { x.quants_i16.as_ptr().add(pos).cast() } else { x.quants_i8.as_ptr().add(pos).cast() };
+        _mm512_set1_epi32(quants.add(step).read_unaligned())
     }
 }
 
-/// Adds one block's share of `C` columns to `acc`.
+/// Adds one weight block's contribution to `C` columns of `acc`.
 ///
 /// # Safety
-/// `acc` has `C` columns of 16, `at + C` is at most the blocks of `x`, and its width is that of `N`.
+/// `acc` has `C` columns of 16. `x` has at least `pos + C` blocks, and its precision matches `N`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
-unsafe fn tile<const C: usize, const N: usize, const FOUR: bool>(
-    w: &Weights<N>,
-    x: &Columns,
-    at: usize,
+unsafe fn accumulate_tile<const C: usize, const N: usize, const IS_Q4: bool>(
+    w: &UnpackedBlock<N>,
+    x: &QuantizedActivations,
+    pos: usize,
     acc: &mut [f32],
 ) {
     let mut dots = [_mm512_setzero_si512(); C];
-    for (step, numbers) in w.steps.iter().enumerate() {
+    for (step, quants) in w.steps.iter().enumerate() {
         for (column, dot) in dots.iter_mut().enumerate() {
-            // SAFETY: columns as promised, `step < N`.
-            let x = unsafe { spread::<N>(x, at + column, step) };
-            *dot = if N == WORD_STEPS {
-                _mm512_dpwssd_epi32(*dot, *numbers, x)
+            // SAFETY: `step < N`, and the caller guarantees the bounds of `x`.
+            let x = unsafe { broadcast::<N>(x, pos + column, step) };
+            *dot = if N == I16_STEPS {
+                _mm512_dpwssd_epi32(*dot, *quants, x)
             } else {
-                _mm512_dpbusd_epi32(*dot, *numbers, x)
+                _mm512_dpbusd_epi32(*dot, *quants, x)
             };
         }
     }
     for (column, dot) in dots.iter().enumerate() {
-        // SAFETY: columns as promised; `acc` has C columns of 16.
+        // SAFETY: the caller guarantees the bounds of `acc` and `x`.
         unsafe {
             let acc = acc.as_mut_ptr().add(column * PANEL_ROWS);
-            let x_scale = _mm512_set1_ps(*x.scales.get_unchecked(at + column));
-            let dot = if FOUR || N == WORD_STEPS {
+            let x_scale = _mm512_set1_ps(*x.scales.get_unchecked(pos + column));
+            let dot = if IS_Q4 || N == I16_STEPS {
                 *dot
             } else {
-                _mm512_sub_epi32(*dot, _mm512_set1_epi32(*x.totals.get_unchecked(at + column) * 128))
+                _mm512_sub_epi32(*dot, _mm512_set1_epi32(*x.quant_sums.get_unchecked(pos + column) * 128))
             };
             let scaled = _mm512_mul_ps(_mm512_cvtepi32_ps(dot), x_scale);
             let mut sum = _mm512_fmadd_ps(scaled, w.scale, _mm512_loadu_ps(acc));
-            if FOUR {
-                sum = _mm512_fmadd_ps(w.offset, _mm512_set1_ps(*x.sums.get_unchecked(at + column)), sum);
+            if IS_Q4 {
+                sum = _mm512_fmadd_ps(w.offset, _mm512_set1_ps(*x.scaled_sums.get_unchecked(pos + column)), sum);
             }
             _mm512_storeu_ps(acc, sum);
         }
@@ -175,57 +174,57 @@ unsafe fn tile<const C: usize, const N: usize, const FOUR: bool>(
 }
 
 /// # Safety
-/// As for `tile`, for all columns of `acc`.
+/// The contract of `accumulate_tile` holds for all columns of `acc`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
-unsafe fn tiles<const N: usize, const FOUR: bool>(w: &Weights<N>, x: &Columns, at: usize, acc: &mut [f32]) {
-    for (index, acc) in acc.chunks_mut(TILE * PANEL_ROWS).enumerate() {
-        let at = at + index * TILE;
-        // SAFETY: the caller's promise; the tile's columns are the length of `acc`.
+unsafe fn accumulate_block<const N: usize, const IS_Q4: bool>(w: &UnpackedBlock<N>, x: &QuantizedActivations, pos: usize, acc: &mut [f32]) {
+    for (index, acc) in acc.chunks_mut(TILE_COLUMNS * PANEL_ROWS).enumerate() {
+        let pos = pos + index * TILE_COLUMNS;
+        // SAFETY: the caller guarantees the bounds of `x`, and the tile width matches `acc`.
         unsafe {
             match acc.len() / PANEL_ROWS {
-                8 => tile::<8, N, FOUR>(w, x, at, acc),
-                7 => tile::<7, N, FOUR>(w, x, at, acc),
-                6 => tile::<6, N, FOUR>(w, x, at, acc),
-                5 => tile::<5, N, FOUR>(w, x, at, acc),
-                4 => tile::<4, N, FOUR>(w, x, at, acc),
-                3 => tile::<3, N, FOUR>(w, x, at, acc),
-                2 => tile::<2, N, FOUR>(w, x, at, acc),
-                _ => tile::<1, N, FOUR>(w, x, at, acc),
+                8 => accumulate_tile::<8, N, IS_Q4>(w, x, pos, acc),
+                7 => accumulate_tile::<7, N, IS_Q4>(w, x, pos, acc),
+                6 => accumulate_tile::<6, N, IS_Q4>(w, x, pos, acc),
+                5 => accumulate_tile::<5, N, IS_Q4>(w, x, pos, acc),
+                4 => accumulate_tile::<4, N, IS_Q4>(w, x, pos, acc),
+                3 => accumulate_tile::<3, N, IS_Q4>(w, x, pos, acc),
+                2 => accumulate_tile::<2, N, IS_Q4>(w, x, pos, acc),
+                _ => accumulate_tile::<1, N, IS_Q4>(w, x, pos, acc),
             }
         }
     }
 }
 
 /// # Safety
-/// See `Kernels::panel`, which checks all bounds; the columns' width is that of `N`.
+/// The bounds checked by `Kernels::matmul_panel` hold, and the precision of `x` matches `N`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-unsafe fn q4<const N: usize>(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+unsafe fn matmul_q4<const N: usize>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(Form::Q4.block_bytes()).enumerate() {
+    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
         prefetch(block);
-        // SAFETY: the caller's promise.
-        unsafe { tiles::<N, true>(&q4_weights(block), x, index * x.count + first, acc) };
+        // SAFETY: the caller upholds this function's contract.
+        unsafe { accumulate_block::<N, true>(&unpack_q4(block), x, index * x.num_columns + first, acc) };
     }
 }
 
 /// # Safety
-/// See `Kernels::panel`, which checks all bounds; the columns' width is that of `N`.
+/// See `matmul_q4`.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-unsafe fn q8<const N: usize>(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+unsafe fn matmul_q8<const N: usize>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(Form::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
         prefetch(block);
-        // SAFETY: the caller's promise.
-        unsafe { tiles::<N, false>(&q8_weights(block), x, index * x.count + first, acc) };
+        // SAFETY: the caller upholds this function's contract.
+        unsafe { accumulate_block::<N, false>(&unpack_q8(block), x, index * x.num_columns + first, acc) };
     }
 }
 
 /// # Safety
 /// As for `generic::quantize_column`, on a CPU with the features.
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-unsafe fn quantize(x: &[f32], out: &ColumnsOut, first: usize, column: usize) {
-    // SAFETY: the caller's promise.
+unsafe fn quantize(x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
+    // SAFETY: the caller upholds this function's contract.
     unsafe { generic::quantize_column::<avx2::Avx2>(x, out, first, column) }
 }
 
@@ -235,8 +234,8 @@ fn norm_scale(x: &[f32], epsilon: f32) -> f32 {
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-fn scaled_by(x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
-    generic::scaled_by(x, weight, scale, out);
+fn apply_norm(x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
+    generic::apply_norm(x, weight, scale, out);
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
@@ -245,12 +244,12 @@ fn silu_mul(gate: &mut [f32], up: &[f32]) {
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-fn rotate(heads: &mut [f32], angles: &[f32], dim: usize) {
-    generic::rotate(heads, angles, dim);
+fn apply_rope(heads: &mut [f32], angles: &[f32], dim: usize) {
+    generic::apply_rope(heads, angles, dim);
 }
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
-fn attend(task: &Attend<'_>, scratch: &mut AttendScratch, out: &mut [f32]) {
+fn attention(task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
     // SAFETY: this function runs on CPUs with AVX-512, which have AVX2, FMA and F16C.
-    unsafe { generic::attend::<avx2::Avx2>(task, scratch, out) }
+    unsafe { generic::attention::<avx2::Avx2>(task, scratch, out) }
 }

@@ -5,48 +5,48 @@ use super::scalar;
 use super::self_check;
 use crate::options::KernelChoice;
 
-/// The version to use. A forced one that this CPU lacks is refused; an automatic one that fails its
-/// self-check gives way to the next with a warning.
-pub(crate) fn choose(choice: KernelChoice) -> Result<Kernels, String> {
-    let wanted = |kind: KernelChoice| choice == KernelChoice::Auto || choice == kind;
+/// Selects kernels and verifies them against the portable ones. `Auto` skips an implementation that
+/// fails this self-check. An explicit choice that fails it or is unsupported is an error.
+pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, String> {
+    let is_allowed = |kind: KernelChoice| choice == KernelChoice::Auto || choice == kind;
     for candidate in available() {
-        if !wanted(candidate.0) {
+        if !is_allowed(candidate.0) {
             continue;
         }
         match self_check::first_difference(&candidate.1, &scalar::kernels()) {
             None => return Ok(candidate.1),
-            Some(what) if choice == KernelChoice::Auto => {
-                tracing::warn!(kernels = candidate.1.name, what, "kernels differ from the portable ones; not used");
+            Some(operation) if choice == KernelChoice::Auto => {
+                tracing::warn!(kernels = candidate.1.name, operation, "skipping kernels that failed the self-check");
             }
-            Some(what) => return Err(format!("{} kernels fail their self-check: {what}", candidate.1.name)),
+            Some(operation) => return Err(format!("{} kernels failed the self-check: {operation}", candidate.1.name)),
         }
     }
-    if wanted(KernelChoice::Portable) {
+    if is_allowed(KernelChoice::Portable) {
         return Ok(scalar::kernels());
     }
-    Err(format!("this CPU has no {choice:?} kernels; use Auto"))
+    Err(format!("this CPU does not support {choice:?} kernels; use Auto"))
 }
 
-/// Vector versions this CPU can run, widest first.
+/// Returns the SIMD kernels this CPU supports, widest first.
 pub(super) fn available() -> Vec<(KernelChoice, Kernels)> {
     #[cfg(target_arch = "x86_64")]
     {
-        let mut found = Vec::new();
-        let base = std::is_x86_feature_detected!("avx2")
+        let mut supported = Vec::new();
+        let has_avx2 = std::is_x86_feature_detected!("avx2")
             && std::is_x86_feature_detected!("fma")
             && std::is_x86_feature_detected!("f16c");
-        let wide = std::is_x86_feature_detected!("avx512f")
+        let has_avx512 = std::is_x86_feature_detected!("avx512f")
             && std::is_x86_feature_detected!("avx512bw")
             && std::is_x86_feature_detected!("avx512vl")
             && std::is_x86_feature_detected!("avx512dq")
             && std::is_x86_feature_detected!("avx512vnni");
-        if base && wide {
-            found.push((KernelChoice::Avx512, super::avx512::kernels()));
+        if has_avx2 && has_avx512 {
+            supported.push((KernelChoice::Avx512, super::avx512::kernels()));
         }
-        if base {
-            found.push((KernelChoice::Avx2, super::avx2::kernels()));
+        if has_avx2 {
+            supported.push((KernelChoice::Avx2, super::avx2::kernels()));
         }
-        found
+        supported
     }
     #[cfg(not(target_arch = "x86_64"))]
     Vec::new()

@@ -1,9 +1,7 @@
-//! The inner loops, in three versions that give the same bits.
+//! Compute kernels with bit-identical portable, AVX2 and AVX-512 implementations.
 //!
-//! The order of every floating-point sum is fixed in `generic.rs` and `scalar.rs`; the AVX2 and AVX-512 versions
-//! only do several outputs at once. [`dispatch::choose`] takes the widest version this CPU has and compares it
-//! with the portable one, bit for bit, before it is used.
-//! Called by the forward pass; calls nothing. Never: allocates, or depends on how many columns are computed together.
+//! `generic.rs` and `scalar.rs` define the order of every floating-point reduction. The SIMD
+//! kernels only compute several outputs at once, so results do not depend on the batch size.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -15,244 +13,242 @@ mod scalar;
 mod self_check;
 pub(crate) mod benchmark;
 
-use self::generic::Attend;
-use self::generic::AttendScratch;
-use crate::quantization::BLOCK;
-use super::repack::Form;
+use self::generic::AttentionTask;
+use self::generic::AttentionScratch;
+use crate::quantization::QUANT_BLOCK;
+use super::repack::QuantFormat;
 use super::repack::PANEL_ROWS;
 use super::repack::Panel;
-use super::repack::STEP;
-use super::options::Activations;
+use super::repack::STEP_COLUMNS;
+use super::options::ActivationPrecision;
 
-/// Activations as the kernels read them: numbers of 8 or 16 bits, a scale and a sum for each block of 32 of each
-/// column. All are ordered `[block][column]`.
+/// Activations quantized in blocks of 32, one column per token. All vectors are indexed
+/// `[block][column]`.
 #[derive(Debug, Default)]
-pub(crate) struct Columns {
-    /// How many bits; says which of the next two is in use.
-    pub(crate) width: Activations,
-    /// [`Activations::Int8`]: 32 numbers each, -127 to 127.
-    pub(crate) bytes: Vec<[i8; BLOCK]>,
-    /// [`Activations::Int16`]: 32 numbers each, -32767 to 32767, each four in the order 0, 2, 1, 3. Neighbours are
-    /// then what the even and the odd bytes of a weight vector are multiplied with.
-    pub(crate) words: Vec<[i16; BLOCK]>,
-    /// What a number is multiplied with.
+pub(crate) struct QuantizedActivations {
+    /// Selects `quants_i8` or `quants_i16`.
+    pub(crate) precision: ActivationPrecision,
+    /// Values in `-127..=127`.
+    pub(crate) quants_i8: Vec<[i8; QUANT_BLOCK]>,
+    /// Values in `-32767..=32767`. Each group of four is stored in the order 0, 2, 1, 3 to match
+    /// the even and odd bytes of a weight vector.
+    pub(crate) quants_i16: Vec<[i16; QUANT_BLOCK]>,
+    /// Dequantization scale of each block.
     pub(crate) scales: Vec<f32>,
-    /// Scale times the sum of the numbers.
-    pub(crate) sums: Vec<f32>,
-    /// The sum of the numbers.
-    pub(crate) totals: Vec<i32>,
-    /// Columns.
-    pub(crate) count: usize,
+    /// `scales[i] * quant_sums[i]`.
+    pub(crate) scaled_sums: Vec<f32>,
+    /// Sum of each block's quantized values.
+    pub(crate) quant_sums: Vec<i32>,
+    pub(crate) num_columns: usize,
 }
 
-/// Bytes ahead of its use at which a weight is fetched. Weights are read once a step in the order of memory; the
-/// processor's own prefetching stops at each page and reached two thirds of the speed.
+/// Software prefetch distance in bytes. Weights are read sequentially, but the hardware prefetcher
+/// stops at page boundaries and reached only two thirds of the throughput.
 #[cfg(target_arch = "x86_64")]
-const PREFETCH: usize = 2048;
+const PREFETCH_DISTANCE: usize = 2048;
 
-/// Fetches the block that lies [`PREFETCH`] bytes after `block`.
+/// Prefetches the block [`PREFETCH_DISTANCE`] bytes after `block`.
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn prefetch(block: &[u8]) {
     use std::arch::x86_64::_MM_HINT_T0;
     use std::arch::x86_64::_mm_prefetch;
     for line in (0..block.len()).step_by(64) {
-        // SAFETY: a hint, which touches no memory: any address is allowed.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(block.as_ptr().wrapping_add(PREFETCH + line).cast()) };
+        // SAFETY: a prefetch is only a hint, so any address is allowed.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(block.as_ptr().wrapping_add(PREFETCH_DISTANCE + line).cast()) };
     }
 }
 
-/// Where number `i` of a block lies among its words. Its own inverse.
+/// Position of element `i` in an i16 block. The permutation is its own inverse.
 #[inline(always)]
-pub(crate) const fn word_place(i: usize) -> usize {
-    match i % STEP {
+pub(crate) const fn interleaved_index(i: usize) -> usize {
+    match i % STEP_COLUMNS {
         1 => i + 1,
         2 => i - 1,
         _ => i,
     }
 }
 
-impl Columns {
-    /// No columns of this width.
-    pub(crate) fn new(width: Activations) -> Self {
-        Self { width, ..Self::default() }
+impl QuantizedActivations {
+    pub(crate) fn new(precision: ActivationPrecision) -> Self {
+        Self { precision, ..Self::default() }
     }
 
-    /// Makes room for `count` columns of `blocks` blocks. Contents are whatever was there.
-    pub(crate) fn resize(&mut self, count: usize, blocks: usize) {
-        let len = count * blocks;
-        self.count = count;
+    /// Grows the buffers to `num_columns` columns of `blocks` blocks, without clearing them.
+    pub(crate) fn resize(&mut self, num_columns: usize, blocks: usize) {
+        let len = num_columns * blocks;
+        self.num_columns = num_columns;
         if self.scales.len() < len {
-            match self.width {
-                Activations::Int8 => self.bytes.resize(len, [0; BLOCK]),
-                Activations::Int16 => self.words.resize(len, [0; BLOCK]),
+            match self.precision {
+                ActivationPrecision::Int8 => self.quants_i8.resize(len, [0; QUANT_BLOCK]),
+                ActivationPrecision::Int16 => self.quants_i16.resize(len, [0; QUANT_BLOCK]),
             }
             self.scales.resize(len, 0.0);
-            self.sums.resize(len, 0.0);
-            self.totals.resize(len, 0);
+            self.scaled_sums.resize(len, 0.0);
+            self.quant_sums.resize(len, 0);
         }
     }
 
-    /// Blocks there is room for, all columns together.
+    /// Number of allocated blocks across all columns.
     fn len(&self) -> usize {
-        match self.width {
-            Activations::Int8 => self.bytes.len(),
-            Activations::Int16 => self.words.len(),
+        match self.precision {
+            ActivationPrecision::Int8 => self.quants_i8.len(),
+            ActivationPrecision::Int16 => self.quants_i16.len(),
         }
     }
 }
 
 /// Quantizes blocks of f32 into one column: `(x, out, first block, column)`.
-type QuantizeFn = unsafe fn(&[f32], &ColumnsOut, usize, usize);
-/// Adds nothing, sets `acc[column][row]` for the columns `first..first + acc.len() / 16` of one panel.
-type PanelFn = unsafe fn(&[u8], &Columns, usize, &mut [f32]);
+type QuantizeFn = unsafe fn(&[f32], &ActivationWriter, usize, usize);
+/// Overwrites `acc[column][row]` with one panel times columns `first..first + acc.len() / 16`.
+type PanelFn = unsafe fn(&[u8], &QuantizedActivations, usize, &mut [f32]);
 
-/// One version of every inner loop.
+/// Kernel dispatch table for one instruction set.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Kernels {
     /// `avx512`, `avx2` or `portable`.
     pub(crate) name: &'static str,
-    /// Four-bit weights by eight-bit activations; the others likewise.
+    /// Matmul kernels are named `q{weight bits}x{activation bits}`.
     q4x8: PanelFn,
     q8x8: PanelFn,
     q4x16: PanelFn,
     q8x16: PanelFn,
     quantize: QuantizeFn,
     norm_scale: unsafe fn(&[f32], f32) -> f32,
-    scaled_by: unsafe fn(&[f32], &[f32], f32, &mut [f32]),
+    apply_norm: unsafe fn(&[f32], &[f32], f32, &mut [f32]),
     silu_mul: unsafe fn(&mut [f32], &[f32]),
-    rotate: unsafe fn(&mut [f32], &[f32], usize),
-    attend: unsafe fn(&Attend<'_>, &mut AttendScratch, &mut [f32]),
+    apply_rope: unsafe fn(&mut [f32], &[f32], usize),
+    attention: unsafe fn(&AttentionTask<'_>, &mut AttentionScratch, &mut [f32]),
 }
 
-/// Where columns are written by several threads, each its own columns or blocks.
+/// Lets several threads write disjoint blocks of a [`QuantizedActivations`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ColumnsOut {
-    width: Activations,
-    bytes: *mut [i8; BLOCK],
-    words: *mut [i16; BLOCK],
+pub(crate) struct ActivationWriter {
+    precision: ActivationPrecision,
+    quants_i8: *mut [i8; QUANT_BLOCK],
+    quants_i16: *mut [i16; QUANT_BLOCK],
     scales: *mut f32,
-    sums: *mut f32,
-    totals: *mut i32,
+    scaled_sums: *mut f32,
+    quant_sums: *mut i32,
     len: usize,
-    count: usize,
+    num_columns: usize,
 }
 
-// SAFETY: it is a set of addresses; `place` states what its callers keep apart.
-unsafe impl Send for ColumnsOut {}
+// SAFETY: the pointers are dereferenced only by unsafe methods that require disjoint access.
+unsafe impl Send for ActivationWriter {}
 // SAFETY: as above.
-unsafe impl Sync for ColumnsOut {}
+unsafe impl Sync for ActivationWriter {}
 
-impl ColumnsOut {
-    /// A way to write into `columns` from several threads while the borrow of `columns` is idle.
-    pub(crate) fn new(columns: &mut Columns) -> Self {
+impl ActivationWriter {
+    /// `columns` must not be accessed while the writer is in use.
+    pub(crate) fn new(columns: &mut QuantizedActivations) -> Self {
         Self {
-            width: columns.width,
+            precision: columns.precision,
             len: columns.len(),
-            count: columns.count,
-            bytes: columns.bytes.as_mut_ptr(),
-            words: columns.words.as_mut_ptr(),
+            num_columns: columns.num_columns,
+            quants_i8: columns.quants_i8.as_mut_ptr(),
+            quants_i16: columns.quants_i16.as_mut_ptr(),
             scales: columns.scales.as_mut_ptr(),
-            sums: columns.sums.as_mut_ptr(),
-            totals: columns.totals.as_mut_ptr(),
+            scaled_sums: columns.scaled_sums.as_mut_ptr(),
+            quant_sums: columns.quant_sums.as_mut_ptr(),
         }
     }
 
-    /// Writes block `block` of column `column`; returns where it lies.
+    /// Writes the scale and sums of one block and returns the block's index.
     ///
     /// # Safety
-    /// The columns are alive and unmoved, and no other thread writes or reads this block of this column.
+    /// The columns are alive and unmoved, and no other thread writes or reads this block of this
+    /// column.
     #[inline(always)]
-    unsafe fn place<T>(&self, block: usize, column: usize, quantized: &generic::Quantized<T>) -> usize {
-        let at = block * self.count + column;
-        assert!(at < self.len && column < self.count, "a block outside its columns");
-        // SAFETY: `at` is in bounds of all, which have equal length; the caller keeps writers apart.
+    unsafe fn write_metadata<T>(&self, block: usize, column: usize, quantized: &generic::QuantizedBlock<T>) -> usize {
+        let index = block * self.num_columns + column;
+        assert!(index < self.len && column < self.num_columns, "activation block out of bounds");
+        // SAFETY: the buffers have equal length and `index` is in bounds. The caller guarantees
+        // exclusive access.
         unsafe {
-            *self.scales.add(at) = quantized.scale;
-            *self.sums.add(at) = quantized.scale * quantized.total as f32;
-            *self.totals.add(at) = quantized.total;
+            *self.scales.add(index) = quantized.scale;
+            *self.scaled_sums.add(index) = quantized.scale * quantized.sum as f32;
+            *self.quant_sums.add(index) = quantized.sum;
         }
-        at
+        index
     }
 
-    /// Eight bits, for columns of that width.
-    ///
     /// # Safety
-    /// As for `place`.
+    /// See `write_metadata`. The precision must be `Int8`.
     #[inline(always)]
-    unsafe fn put_bytes(&self, block: usize, column: usize, quantized: &generic::Quantized<i8>) {
-        debug_assert!(self.width == Activations::Int8);
-        // SAFETY: the caller's promise; `place` checks the bounds.
-        unsafe { *self.bytes.add(self.place(block, column, quantized)) = quantized.numbers };
+    unsafe fn write_i8(&self, block: usize, column: usize, quantized: &generic::QuantizedBlock<i8>) {
+        debug_assert!(self.precision == ActivationPrecision::Int8);
+        // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
+        unsafe { *self.quants_i8.add(self.write_metadata(block, column, quantized)) = quantized.quants };
     }
 
-    /// Sixteen bits, for columns of that width.
-    ///
     /// # Safety
-    /// As for `place`.
+    /// See `write_metadata`. The precision must be `Int16`.
     #[inline(always)]
-    unsafe fn put_words(&self, block: usize, column: usize, quantized: &generic::Quantized<i16>) {
-        debug_assert!(self.width == Activations::Int16);
-        // SAFETY: the caller's promise; `place` checks the bounds.
-        unsafe { *self.words.add(self.place(block, column, quantized)) = quantized.numbers };
+    unsafe fn write_i16(&self, block: usize, column: usize, quantized: &generic::QuantizedBlock<i16>) {
+        debug_assert!(self.precision == ActivationPrecision::Int16);
+        // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
+        unsafe { *self.quants_i16.add(self.write_metadata(block, column, quantized)) = quantized.quants };
     }
 }
 
 impl Kernels {
-    /// One panel times columns `first..first + acc.len() / 16`: `acc[column][row]`, overwritten.
-    pub(crate) fn panel(&self, panel: Panel<'_>, columns: &Columns, first: usize, acc: &mut [f32]) {
-        let Panel { form, bytes } = panel;
-        let blocks = bytes.len() / form.block_bytes();
-        let count = acc.len() / PANEL_ROWS;
-        assert!(first + count <= columns.count && acc.len().is_multiple_of(PANEL_ROWS), "columns out of bounds");
-        assert!(blocks * columns.count <= columns.len(), "columns shorter than the panel");
-        assert!(blocks * form.block_bytes() == bytes.len(), "a panel is whole blocks");
-        let kernel = match (form, columns.width) {
-            (Form::Q4, Activations::Int8) => self.q4x8,
-            (Form::Q8, Activations::Int8) => self.q8x8,
-            (Form::Q4, Activations::Int16) => self.q4x16,
-            (Form::Q8, Activations::Int16) => self.q8x16,
+    /// Overwrites `acc[column][row]` with `panel` times columns `first..first + acc.len() / 16`.
+    pub(crate) fn matmul_panel(&self, matmul_panel: Panel<'_>, columns: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+        let Panel { format, bytes } = matmul_panel;
+        let blocks = bytes.len() / format.block_bytes();
+        let num_columns = acc.len() / PANEL_ROWS;
+        assert!(first + num_columns <= columns.num_columns && acc.len().is_multiple_of(PANEL_ROWS), "columns out of bounds");
+        assert!(blocks * columns.num_columns <= columns.len(), "columns shorter than the panel");
+        assert!(blocks * format.block_bytes() == bytes.len(), "panel size must be a multiple of the block size");
+        let kernel = match (format, columns.precision) {
+            (QuantFormat::Q4, ActivationPrecision::Int8) => self.q4x8,
+            (QuantFormat::Q8, ActivationPrecision::Int8) => self.q8x8,
+            (QuantFormat::Q4, ActivationPrecision::Int16) => self.q4x16,
+            (QuantFormat::Q8, ActivationPrecision::Int16) => self.q8x16,
         };
-        // SAFETY: the CPU has the features (`available`), and the bounds the kernels rely on hold (above).
+        // SAFETY: `dispatch::available` verified the CPU features, and the assertions check the
+        // bounds.
         unsafe { kernel(bytes, columns, first, acc) }
     }
 
-    /// Quantizes `x`, a multiple of 32 long, into column `column` from block `first` on.
+    /// Quantizes `x` into `column`, starting at block `first`. The length must be a multiple of 32.
     ///
     /// # Safety
     /// The columns behind `out` are alive, and no other thread touches these blocks of this column.
-    pub(crate) unsafe fn quantize(&self, x: &[f32], out: &ColumnsOut, first: usize, column: usize) {
-        // SAFETY: the CPU has the features; the rest is the caller's promise.
+    pub(crate) unsafe fn quantize(&self, x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
+        // SAFETY: `dispatch::available` verified the CPU features. The caller guarantees the rest.
         unsafe { (self.quantize)(x, out, first, column) }
     }
 
-    /// What a root-mean-square norm multiplies `x`, a multiple of 16 long, with.
+    /// Returns the RMSNorm factor of `x`, whose length must be a multiple of 16.
     pub(crate) fn norm_scale(&self, x: &[f32], epsilon: f32) -> f32 {
-        // SAFETY: the CPU has the features.
+        // SAFETY: `dispatch::available` verified the CPU features.
         unsafe { (self.norm_scale)(x, epsilon) }
     }
 
     /// `out = x * scale * weight`; equal lengths.
-    pub(crate) fn scaled(&self, x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
-        // SAFETY: the CPU has the features.
-        unsafe { (self.scaled_by)(x, weight, scale, out) }
+    pub(crate) fn apply_norm(&self, x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
+        // SAFETY: `dispatch::available` verified the CPU features.
+        unsafe { (self.apply_norm)(x, weight, scale, out) }
     }
 
     /// `gate = silu(gate) * up`; equal lengths, a multiple of 16.
     pub(crate) fn silu_mul(&self, gate: &mut [f32], up: &[f32]) {
-        // SAFETY: the CPU has the features.
+        // SAFETY: `dispatch::available` verified the CPU features.
         unsafe { (self.silu_mul)(gate, up) }
     }
 
-    /// Rotates neighbouring pairs of each head of `heads`, `dim` wide, by `angles`: cosine, sine per pair.
-    pub(crate) fn rotate(&self, heads: &mut [f32], angles: &[f32], dim: usize) {
-        // SAFETY: the CPU has the features.
-        unsafe { (self.rotate)(heads, angles, dim) }
+    /// Applies interleaved RoPE to each head of size `dim`. `angles` holds a cosine and a sine per
+    /// pair.
+    pub(crate) fn apply_rope(&self, heads: &mut [f32], angles: &[f32], dim: usize) {
+        // SAFETY: `dispatch::available` verified the CPU features.
+        unsafe { (self.apply_rope)(heads, angles, dim) }
     }
 
     /// Attention of a tile of tokens over one key-value head.
-    pub(crate) fn attend(&self, task: &Attend<'_>, scratch: &mut AttendScratch, out: &mut [f32]) {
-        // SAFETY: the CPU has the features.
-        unsafe { (self.attend)(task, scratch, out) }
+    pub(crate) fn attention(&self, task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
+        // SAFETY: `dispatch::available` verified the CPU features.
+        unsafe { (self.attention)(task, scratch, out) }
     }
 }

@@ -1,93 +1,92 @@
-//! The portable kernels: the definition that the others are compared with.
+//! Portable scalar kernels, the reference for the SIMD implementations.
 //!
-//! One output is `acc = fma(dot · x.scale, w.scale, acc)` and, for four-bit weights, `acc = fma(w.offset, x.sum, acc)`
-//! for each block in order, where `dot` is exact in 32 bits. Correct anywhere, fast nowhere.
+//! For each block in order, matmul computes `acc = fma(dot * x.scale, w.scale, acc)` and, for Q4
+//! weights, `acc = fma(w.offset, x.scaled_sum, acc)`. `dot` is exact in 32 bits.
 
 use half::f16;
 
-use super::Columns;
-use super::ColumnsOut;
+use super::QuantizedActivations;
+use super::ActivationWriter;
 use super::Kernels;
 use super::generic;
-use super::generic::Attend;
-use super::generic::AttendScratch;
+use super::generic::AttentionTask;
+use super::generic::AttentionScratch;
 use super::generic::Simd;
-use super::word_place;
-use crate::quantization::BLOCK;
-use crate::repack::Form;
+use super::interleaved_index;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::QuantFormat;
 use crate::repack::PANEL_ROWS;
-use crate::repack::Q4_NUMBERS;
-use crate::repack::Q8_NUMBERS;
-use crate::repack::STEP;
-use crate::repack::VECTOR;
-use crate::options::Activations;
+use crate::repack::Q4_QUANT_BYTES;
+use crate::repack::Q8_QUANT_BYTES;
+use crate::repack::STEP_COLUMNS;
+use crate::repack::VECTOR_BYTES;
+use crate::options::ActivationPrecision;
 
-/// Plain Rust.
 struct Portable;
 impl Simd for Portable {}
 
 pub(super) fn kernels() -> Kernels {
     Kernels {
         name: "portable",
-        q4x8: q4,
-        q8x8: q8,
-        q4x16: q4,
-        q8x16: q8,
+        q4x8: matmul_q4,
+        q8x8: matmul_q8,
+        q4x16: matmul_q4,
+        q8x16: matmul_q8,
         quantize,
         norm_scale,
-        scaled_by,
+        apply_norm,
         silu_mul,
-        rotate,
-        attend,
+        apply_rope,
+        attention,
     }
 }
 
-fn half_at(block: &[u8], at: usize) -> f32 {
-    f16::from_le_bytes([block[at], block[at + 1]]).to_f32()
+fn read_f16(block: &[u8], pos: usize) -> f32 {
+    f16::from_le_bytes([block[pos], block[pos + 1]]).to_f32()
 }
 
-/// Number `i` of block `at`.
-fn number_at(x: &Columns, at: usize, i: usize) -> i32 {
-    match x.width {
-        Activations::Int8 => i32::from(x.bytes[at][i]),
-        Activations::Int16 => i32::from(x.words[at][word_place(i)]),
+/// Returns quantized value `i` of block `pos`.
+fn activation_at(x: &QuantizedActivations, pos: usize, i: usize) -> i32 {
+    match x.precision {
+        ActivationPrecision::Int8 => i32::from(x.quants_i8[pos][i]),
+        ActivationPrecision::Int16 => i32::from(x.quants_i16[pos][interleaved_index(i)]),
     }
 }
 
-fn q4(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+fn matmul_q4(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(Form::Q4.block_bytes()).enumerate() {
+    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
         for (column, acc) in acc.chunks_exact_mut(PANEL_ROWS).enumerate() {
-            let at = index * x.count + first + column;
+            let pos = index * x.num_columns + first + column;
             for (row, acc) in acc.iter_mut().enumerate() {
-                let dot: i32 = (0..BLOCK)
+                let dot: i32 = (0..QUANT_BLOCK)
                     .map(|i| {
-                        let step = i / STEP;
-                        let pair = block[step / 2 * VECTOR + row * STEP + i % STEP];
-                        let number = if step.is_multiple_of(2) { pair & 15 } else { pair >> 4 };
-                        i32::from(number) * number_at(x, at, i)
+                        let step = i / STEP_COLUMNS;
+                        let pair = block[step / 2 * VECTOR_BYTES + row * STEP_COLUMNS + i % STEP_COLUMNS];
+                        let quant = if step.is_multiple_of(2) { pair & 15 } else { pair >> 4 };
+                        i32::from(quant) * activation_at(x, pos, i)
                     })
                     .sum();
-                *acc = (dot as f32 * x.scales[at]).mul_add(half_at(block, Q4_NUMBERS + 2 * row), *acc);
-                *acc = half_at(block, Q4_NUMBERS + 2 * (PANEL_ROWS + row)).mul_add(x.sums[at], *acc);
+                *acc = (dot as f32 * x.scales[pos]).mul_add(read_f16(block, Q4_QUANT_BYTES + 2 * row), *acc);
+                *acc = read_f16(block, Q4_QUANT_BYTES + 2 * (PANEL_ROWS + row)).mul_add(x.scaled_sums[pos], *acc);
             }
         }
     }
 }
 
-fn q8(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+fn matmul_q8(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(Form::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
         for (column, acc) in acc.chunks_exact_mut(PANEL_ROWS).enumerate() {
-            let at = index * x.count + first + column;
+            let pos = index * x.num_columns + first + column;
             for (row, acc) in acc.iter_mut().enumerate() {
-                let dot: i32 = (0..BLOCK)
+                let dot: i32 = (0..QUANT_BLOCK)
                     .map(|i| {
-                        let number = block[i / STEP * VECTOR + row * STEP + i % STEP] as i8;
-                        i32::from(number) * number_at(x, at, i)
+                        let quant = block[i / STEP_COLUMNS * VECTOR_BYTES + row * STEP_COLUMNS + i % STEP_COLUMNS] as i8;
+                        i32::from(quant) * activation_at(x, pos, i)
                     })
                     .sum();
-                *acc = (dot as f32 * x.scales[at]).mul_add(half_at(block, Q8_NUMBERS + 2 * row), *acc);
+                *acc = (dot as f32 * x.scales[pos]).mul_add(read_f16(block, Q8_QUANT_BYTES + 2 * row), *acc);
             }
         }
     }
@@ -95,8 +94,8 @@ fn q8(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
 
 /// # Safety
 /// As for `generic::quantize_column`.
-unsafe fn quantize(x: &[f32], out: &ColumnsOut, first: usize, column: usize) {
-    // SAFETY: the caller's promise.
+unsafe fn quantize(x: &[f32], out: &ActivationWriter, first: usize, column: usize) {
+    // SAFETY: the caller upholds this function's contract.
     unsafe { generic::quantize_column::<Portable>(x, out, first, column) }
 }
 
@@ -104,19 +103,19 @@ fn norm_scale(x: &[f32], epsilon: f32) -> f32 {
     generic::norm_scale(x, epsilon)
 }
 
-fn scaled_by(x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
-    generic::scaled_by(x, weight, scale, out);
+fn apply_norm(x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
+    generic::apply_norm(x, weight, scale, out);
 }
 
 fn silu_mul(gate: &mut [f32], up: &[f32]) {
     generic::silu_mul(gate, up);
 }
 
-fn rotate(heads: &mut [f32], angles: &[f32], dim: usize) {
-    generic::rotate(heads, angles, dim);
+fn apply_rope(heads: &mut [f32], angles: &[f32], dim: usize) {
+    generic::apply_rope(heads, angles, dim);
 }
 
-fn attend(task: &Attend<'_>, scratch: &mut AttendScratch, out: &mut [f32]) {
+fn attention(task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
     // SAFETY: the portable version needs no features.
-    unsafe { generic::attend::<Portable>(task, scratch, out) }
+    unsafe { generic::attention::<Portable>(task, scratch, out) }
 }

@@ -1,32 +1,32 @@
-//! Compares two versions of the kernels bit for bit on made-up data, before one of them is trusted.
+//! Load-time check that two kernel implementations are bit-identical on synthetic data.
 //!
-//! Called when a model is loaded and by tests. A few hundred microseconds.
+//! The check takes a few hundred microseconds.
 
 use half::f16;
 
-use super::Columns;
-use super::ColumnsOut;
+use super::QuantizedActivations;
+use super::ActivationWriter;
 use super::Kernels;
-use super::generic::Attend;
-use super::generic::AttendScratch;
-use crate::quantization::BLOCK;
-use crate::repack::Form;
+use super::generic::AttentionTask;
+use super::generic::AttentionScratch;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::QuantFormat;
 use crate::repack::PANEL_ROWS;
 use crate::repack::Panel;
-use crate::repack::Q4_NUMBERS;
-use crate::repack::Q8_NUMBERS;
-use crate::options::Activations;
+use crate::repack::Q4_QUANT_BYTES;
+use crate::repack::Q8_QUANT_BYTES;
+use crate::options::ActivationPrecision;
 
-/// A small generator, so that every start checks the same data.
-pub(super) struct Noise(pub(super) u64);
+/// Linear congruential generator for reproducible inputs.
+pub(super) struct Lcg(pub(super) u64);
 
-impl Noise {
+impl Lcg {
     fn next(&mut self) -> u32 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as u32
     }
 
-    /// In [-scale, scale].
+    /// Returns a value in `-scale..=scale`.
     pub(super) fn float(&mut self, scale: f32) -> f32 {
         (self.next() as f32 / 1_073_741_824.0 - 1.0) * scale
     }
@@ -35,16 +35,16 @@ impl Noise {
         (0..len).map(|_| self.float(scale)).collect()
     }
 
-    /// A panel of `blocks` blocks: any numbers, plain scales.
-    pub(super) fn panel(&mut self, form: Form, blocks: usize) -> Vec<u8> {
-        let numbers = match form {
-            Form::Q4 => Q4_NUMBERS,
-            Form::Q8 => Q8_NUMBERS,
+    /// Returns a panel with random quants and small finite scales.
+    pub(super) fn panel(&mut self, format: QuantFormat, blocks: usize) -> Vec<u8> {
+        let quant_bytes = match format {
+            QuantFormat::Q4 => Q4_QUANT_BYTES,
+            QuantFormat::Q8 => Q8_QUANT_BYTES,
         };
         let mut panel = Vec::new();
         for _ in 0..blocks {
-            panel.extend((0..numbers).map(|_| self.next() as u8));
-            for _ in 0..(form.block_bytes() - numbers) / 2 {
+            panel.extend((0..quant_bytes).map(|_| self.next() as u8));
+            for _ in 0..(format.block_bytes() - quant_bytes) / 2 {
                 panel.extend(f16::from_f32(self.float(0.1)).to_le_bytes());
             }
         }
@@ -54,90 +54,90 @@ impl Noise {
 
 const BLOCKS: usize = 5;
 
-fn columns(kernels: &Kernels, x: &[f32], count: usize, width: Activations) -> Columns {
-    let mut columns = Columns::new(width);
+fn quantize_columns(kernels: &Kernels, x: &[f32], count: usize, precision: ActivationPrecision) -> QuantizedActivations {
+    let mut columns = QuantizedActivations::new(precision);
     columns.resize(count, BLOCKS);
-    let out = ColumnsOut::new(&mut columns);
-    for (column, x) in x.chunks_exact(BLOCKS * BLOCK).enumerate() {
-        // SAFETY: one thread, and `columns` lives on.
+    let out = ActivationWriter::new(&mut columns);
+    for (column, x) in x.chunks_exact(BLOCKS * QUANT_BLOCK).enumerate() {
+        // SAFETY: no other thread has access, and `columns` outlives the writer.
         unsafe { kernels.quantize(x, &out, 0, column) };
     }
     columns
 }
 
-fn differ(a: &[f32], b: &[f32]) -> bool {
+fn bits_differ(a: &[f32], b: &[f32]) -> bool {
     a.iter().zip(b).any(|(a, b)| a.to_bits() != b.to_bits())
 }
 
-/// What the two versions compute differently, if anything.
+/// Returns the name of the first operation whose results differ.
 pub(super) fn first_difference(a: &Kernels, b: &Kernels) -> Option<&'static str> {
-    let mut noise = Noise(20);
+    let mut rng = Lcg(20);
     let counts = [1, 2, 3, 4, 5, 8, 13].into_iter();
-    let mut cases = counts.flat_map(|count| [Activations::Int8, Activations::Int16].map(|width| (count, width)));
+    let mut cases = counts.flat_map(|count| [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (count, precision)));
     cases
-        .find_map(|(count, width)| products_difference(a, b, &mut noise, count, width))
-        .or_else(|| elementwise_difference(a, b, &mut noise))
-        .or_else(|| attention_difference(a, b, &mut noise))
+        .find_map(|(count, precision)| matmul_difference(a, b, &mut rng, count, precision))
+        .or_else(|| elementwise_difference(a, b, &mut rng))
+        .or_else(|| attention_difference(a, b, &mut rng))
 }
 
-fn products_difference(
+fn matmul_difference(
     a: &Kernels,
     b: &Kernels,
-    noise: &mut Noise,
+    rng: &mut Lcg,
     count: usize,
-    width: Activations,
+    precision: ActivationPrecision,
 ) -> Option<&'static str> {
-    let x = noise.floats(count * BLOCKS * BLOCK, 3.0);
-    let (ours, theirs) = (columns(a, &x, count, width), columns(b, &x, count, width));
-    let numbers_differ = ours.bytes != theirs.bytes || ours.words != theirs.words || ours.totals != theirs.totals;
-    if numbers_differ || differ(&ours.sums, &theirs.sums) || differ(&ours.scales, &theirs.scales) {
+    let x = rng.floats(count * BLOCKS * QUANT_BLOCK, 3.0);
+    let (actual, expected) = (quantize_columns(a, &x, count, precision), quantize_columns(b, &x, count, precision));
+    let quants_differ = actual.quants_i8 != expected.quants_i8 || actual.quants_i16 != expected.quants_i16 || actual.quant_sums != expected.quant_sums;
+    if quants_differ || bits_differ(&actual.scaled_sums, &expected.scaled_sums) || bits_differ(&actual.scales, &expected.scales) {
         return Some("quantized activations");
     }
-    for form in [Form::Q4, Form::Q8] {
-        let panel = noise.panel(form, BLOCKS);
+    for format in [QuantFormat::Q4, QuantFormat::Q8] {
+        let panel = rng.panel(format, BLOCKS);
         let mut sums = [vec![1.0; count * PANEL_ROWS], vec![2.0; count * PANEL_ROWS]];
-        let panel = Panel { form, bytes: &panel };
-        a.panel(panel, &ours, 0, &mut sums[0]);
-        b.panel(panel, &theirs, 0, &mut sums[1]);
-        if differ(&sums[0], &sums[1]) {
-            return Some(if form == Form::Q4 { "four-bit products" } else { "eight-bit products" });
+        let panel = Panel { format, bytes: &panel };
+        a.matmul_panel(panel, &actual, 0, &mut sums[0]);
+        b.matmul_panel(panel, &expected, 0, &mut sums[1]);
+        if bits_differ(&sums[0], &sums[1]) {
+            return Some(if format == QuantFormat::Q4 { "q4 matmul" } else { "q8 matmul" });
         }
     }
     None
 }
 
-fn elementwise_difference(a: &Kernels, b: &Kernels, noise: &mut Noise) -> Option<&'static str> {
-    let (x, y) = (noise.floats(96, 40.0), noise.floats(96, 2.0));
+fn elementwise_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'static str> {
+    let (x, y) = (rng.floats(96, 40.0), rng.floats(96, 2.0));
     let mut out = [vec![0.0; 96], vec![0.0; 96]];
     for (kernels, out) in [a, b].into_iter().zip(&mut out) {
-        kernels.scaled(&x, &y, kernels.norm_scale(&x, 1e-5), out);
+        kernels.apply_norm(&x, &y, kernels.norm_scale(&x, 1e-5), out);
     }
-    if differ(&out[0], &out[1]) {
-        return Some("norms");
+    if bits_differ(&out[0], &out[1]) {
+        return Some("RMSNorm");
     }
     let mut out = [x.clone(), x.clone()];
     a.silu_mul(&mut out[0], &y);
     b.silu_mul(&mut out[1], &y);
-    if differ(&out[0], &out[1]) {
+    if bits_differ(&out[0], &out[1]) {
         return Some("activation function");
     }
-    a.rotate(&mut out[0], &y[..32], 32);
-    b.rotate(&mut out[1], &y[..32], 32);
-    differ(&out[0], &out[1]).then_some("rotation")
+    a.apply_rope(&mut out[0], &y[..32], 32);
+    b.apply_rope(&mut out[1], &y[..32], 32);
+    bits_differ(&out[0], &out[1]).then_some("RoPE")
 }
 
-fn attention_difference(a: &Kernels, b: &Kernels, noise: &mut Noise) -> Option<&'static str> {
+fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'static str> {
     const DIM: usize = 32;
-    let store: Vec<u16> = (0..10 * 2 * 16 * DIM).map(|_| f16::from_f32(noise.float(1.0)).to_bits()).collect();
-    for (group, start) in [(3, 0), (1, 14), (6, 125)] {
-        let tokens = 7;
-        let queries = noise.floats(tokens * group * DIM, 4.0);
-        let block = |i: usize| store[i * 32 * DIM..(i + 1) * 32 * DIM].split_at(16 * DIM);
-        let task = Attend { queries: &queries, stride: group * DIM, tokens, start, group, dim: DIM, block: &block };
+    let kv_cache: Vec<u16> = (0..10 * 2 * 16 * DIM).map(|_| f16::from_f32(rng.float(1.0)).to_bits()).collect();
+    for (group_size, start_position) in [(3, 0), (1, 14), (6, 125)] {
+        let num_tokens = 7;
+        let queries = rng.floats(num_tokens * group_size * DIM, 4.0);
+        let block = |i: usize| kv_cache[i * 32 * DIM..(i + 1) * 32 * DIM].split_at(16 * DIM);
+        let task = AttentionTask { queries: &queries, stride: group_size * DIM, num_tokens, start_position, group_size, dim: DIM, block: &block };
         let mut out = [vec![0.0; queries.len()], vec![1.0; queries.len()]];
-        a.attend(&task, &mut AttendScratch::default(), &mut out[0]);
-        b.attend(&task, &mut AttendScratch::default(), &mut out[1]);
-        if differ(&out[0], &out[1]) {
+        a.attention(&task, &mut AttentionScratch::default(), &mut out[0]);
+        b.attention(&task, &mut AttentionScratch::default(), &mut out[1]);
+        if bits_differ(&out[0], &out[1]) {
             return Some("attention");
         }
     }
@@ -151,36 +151,36 @@ mod tests {
     use crate::kernels::scalar;
 
     #[test]
-    fn every_version_this_cpu_has_gives_the_portable_bits() {
+    fn simd_kernels_are_bit_identical_to_portable() {
         for (choice, kernels) in dispatch::available() {
             assert_eq!(first_difference(&kernels, &scalar::kernels()), None, "{choice:?}");
         }
     }
 
     #[test]
-    fn products_are_close_to_plain_arithmetic() {
-        let mut noise = Noise(3);
-        let x = noise.floats(BLOCKS * BLOCK, 1.0);
+    fn matmul_approximates_f64_reference() {
+        let mut rng = Lcg(3);
+        let x = rng.floats(BLOCKS * QUANT_BLOCK, 1.0);
         let kernels = scalar::kernels();
-        let panel = noise.panel(Form::Q8, BLOCKS);
-        let sums = [Activations::Int8, Activations::Int16].map(|width| {
+        let panel = rng.panel(QuantFormat::Q8, BLOCKS);
+        let sums = [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| {
             let mut sums = vec![0.0; PANEL_ROWS];
-            let columns = columns(&kernels, &x, 1, width);
-            kernels.panel(Panel { form: Form::Q8, bytes: &panel }, &columns, 0, &mut sums);
+            let columns = quantize_columns(&kernels, &x, 1, precision);
+            kernels.matmul_panel(Panel { format: QuantFormat::Q8, bytes: &panel }, &columns, 0, &mut sums);
             sums
         });
         for row in 0..PANEL_ROWS {
             let mut expected = 0.0f64;
             for (i, x) in x.iter().enumerate() {
-                let block = &panel[i / BLOCK * Form::Q8.block_bytes()..];
-                let number = block[i % BLOCK / 4 * 64 + row * 4 + i % 4] as i8;
-                let scale = f16::from_le_bytes([block[Q8_NUMBERS + 2 * row], block[Q8_NUMBERS + 2 * row + 1]]);
-                expected += f64::from(*x) * f64::from(number) * scale.to_f64();
+                let block = &panel[i / QUANT_BLOCK * QuantFormat::Q8.block_bytes()..];
+                let quant = block[i % QUANT_BLOCK / 4 * 64 + row * 4 + i % 4] as i8;
+                let scale = f16::from_le_bytes([block[Q8_QUANT_BYTES + 2 * row], block[Q8_QUANT_BYTES + 2 * row + 1]]);
+                expected += f64::from(*x) * f64::from(quant) * scale.to_f64();
             }
-            // Activations are rounded to 1/127 or 1/32767 of their block's largest.
-            for (sums, within) in sums.iter().zip([2.0, 0.01]) {
+            // The quantization step is 1/127 or 1/32767 of the block's maximum magnitude.
+            for (sums, tolerance) in sums.iter().zip([2.0, 0.01]) {
                 let sum = sums[row];
-                assert!((f64::from(sum) - expected).abs() < within, "row {row}: {sum} against {expected}");
+                assert!((f64::from(sum) - expected).abs() < tolerance, "row {row}: got {sum}, expected {expected}");
             }
         }
     }

@@ -1,21 +1,18 @@
-//! A Llama model in a GGUF file: its shape, its tensors' names, its tokenizer.
-//!
-//! Called by the loader; calls the GGUF reader over a memory map. Never: changes the file.
+//! Reads a Llama configuration and tensors from a memory-mapped GGUF file.
 
 use memmap2::Mmap;
 
 use crate::llama_config::LlamaConfig;
-use crate::llama_config::RotaryScaling;
-use crate::llama_config::rotary_angles;
+use crate::llama_config::RopeScaling;
+use crate::llama_config::compute_inv_freq;
 use starling_engine::model_files::gguf::Gguf;
-use crate::quantization::BLOCK;
+use crate::quantization::QUANT_BLOCK;
 use starling_engine::model_files::tensor_type::TensorType;
-use crate::quantization::dequantized_row;
-use crate::repack::Source;
-use crate::weights::Part;
-use crate::weights::Tensors;
+use crate::quantization::dequantize_row;
+use crate::repack::SourceTensor;
+use crate::weights::TensorId;
+use crate::weights::TensorProvider;
 
-/// An open file.
 pub(super) struct GgufModel {
     map: Mmap,
     header: Gguf,
@@ -28,99 +25,98 @@ impl GgufModel {
         Ok(Self { map, header })
     }
 
-    /// The parsed header.
     pub(super) fn header(&self) -> &Gguf {
         &self.header
     }
 
-    fn count(&self, key: &str) -> Result<usize, String> {
-        let value = self.header.unsigned(key).ok_or_else(|| format!("metadata {key:?} is missing or not a count"))?;
+    fn read_usize(&self, key: &str) -> Result<usize, String> {
+        let value = self.header.unsigned(key).ok_or_else(|| format!("metadata {key:?} is missing or not an unsigned integer"))?;
         usize::try_from(value).map_err(|_| format!("metadata {key:?} is {value}, too large"))
     }
 
-    /// The model's shape; `vocab` comes from the tokenizer.
-    pub(super) fn config(&self, vocab: usize) -> Result<LlamaConfig, String> {
-        let (hidden, heads) = (self.count("llama.embedding_length")?, self.count("llama.attention.head_count")?);
+    /// Reads the hyperparameters. `vocab` is the tokenizer's vocabulary size.
+    pub(super) fn config(&self, vocab_size: usize) -> Result<LlamaConfig, String> {
+        let (hidden_size, num_heads) = (self.read_usize("llama.embedding_length")?, self.read_usize("llama.attention.head_count")?);
         let head_dim = match self.header.unsigned("llama.attention.key_length") {
-            Some(dim) => usize::try_from(dim).map_err(|_| "the head width is too large")?,
-            None => hidden.checked_div(heads).ok_or("llama.attention.head_count is 0")?,
+            Some(dim) => usize::try_from(dim).map_err(|_| "head size is too large")?,
+            None => hidden_size.checked_div(num_heads).ok_or("llama.attention.head_count is 0")?,
         };
         if self.header.unsigned("llama.rope.dimension_count").is_some_and(|dims| dims != head_dim as u64) {
-            return Err(format!("llama.rope.dimension_count differs from the head width {head_dim}: not supported"));
+            return Err(format!("llama.rope.dimension_count must equal the head size {head_dim}"));
         }
         if self.header.unsigned("llama.expert_count").is_some_and(|experts| experts > 0) {
             return Err("a mixture of experts is not supported".to_owned());
         }
         let epsilon = self.header.float("llama.attention.layer_norm_rms_epsilon");
         let config = LlamaConfig {
-            layers: self.count("llama.block_count")?,
-            hidden,
-            ffn: self.count("llama.feed_forward_length")?,
-            heads,
-            kv_heads: self.count("llama.attention.head_count_kv").unwrap_or(heads),
+            num_layers: self.read_usize("llama.block_count")?,
+            hidden_size,
+            intermediate_size: self.read_usize("llama.feed_forward_length")?,
+            num_heads,
+            num_kv_heads: self.read_usize("llama.attention.head_count_kv").unwrap_or(num_heads),
             head_dim,
-            context: self.count("llama.context_length")?,
-            vocab,
-            epsilon: epsilon.ok_or("llama.attention.layer_norm_rms_epsilon is missing")? as f32,
-            rotary: self.rotary(head_dim)?,
+            context_length: self.read_usize("llama.context_length")?,
+            vocab_size,
+            rms_norm_eps: epsilon.ok_or("llama.attention.layer_norm_rms_epsilon is missing")? as f32,
+            rope_inv_freq: self.rope_inv_freq(head_dim)?,
         };
-        config.check()?;
+        config.validate()?;
         Ok(config)
     }
 
-    fn rotary(&self, head_dim: usize) -> Result<Vec<f64>, String> {
+    fn rope_inv_freq(&self, head_dim: usize) -> Result<Vec<f64>, String> {
         if head_dim > 512 {
-            return Err(format!("head width is {head_dim}, at most 512 is supported"));
+            return Err(format!("head size must be at most 512, got {head_dim}"));
         }
         let scaling = match self.header.text("llama.rope.scaling.type") {
-            None | Some("none") => RotaryScaling::None,
-            Some("linear") => RotaryScaling::Linear(self.header.float("llama.rope.scaling.factor").unwrap_or(1.0)),
+            None | Some("none") => RopeScaling::None,
+            Some("linear") => RopeScaling::Linear(self.header.float("llama.rope.scaling.factor").unwrap_or(1.0)),
             Some(other) => {
-                return Err(format!("rotary scaling {other:?} is not supported; none, linear and llama3 are"));
+                return Err(format!("unsupported RoPE scaling {other:?}; expected none, linear or llama3"));
             }
         };
         let base = self.header.float("llama.rope.freq_base").unwrap_or(10_000.0);
-        let mut angles = rotary_angles(head_dim, base, scaling);
+        let mut inv_freq = compute_inv_freq(head_dim, base, scaling);
         // Llama 3's scaling comes as one divisor per pair.
         if let Some(info) = self.header.tensors.get("rope_freqs.weight") {
-            let fits = info.kind == TensorType::F32 && (info.rows, info.cols) == (1, angles.len());
+            let fits = info.kind == TensorType::F32 && (info.rows, info.cols) == (1, inv_freq.len());
             if !fits {
-                return Err("tensor \"rope_freqs.weight\" does not fit the head width".to_owned());
+                return Err("tensor \"rope_freqs.weight\" does not match the head size".to_owned());
             }
-            let factors = dequantized_row(info.kind, &self.map[info.bytes.clone()], info.cols);
-            angles.iter_mut().zip(factors).for_each(|(angle, factor)| *angle /= f64::from(factor));
+            let factors = dequantize_row(info.kind, &self.map[info.bytes.clone()], info.cols);
+            inv_freq.iter_mut().zip(factors).for_each(|(freq, factor)| *freq /= f64::from(factor));
         }
-        Ok(angles)
+        Ok(inv_freq)
     }
 }
 
-impl Tensors for GgufModel {
-    fn find(&self, part: Part) -> Result<Option<Source<'_>>, String> {
-        let name = self.name(part);
+impl TensorProvider for GgufModel {
+    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, String> {
+        let name = self.name(id);
         let Some(info) = self.header.tensors.get(&name) else { return Ok(None) };
-        if info.rows > 1 && !info.cols.is_multiple_of(BLOCK) {
-            return Err(format!("tensor {name:?} has rows of {}, not a multiple of {BLOCK}", info.cols));
+        if info.rows > 1 && !info.cols.is_multiple_of(QUANT_BLOCK) {
+            return Err(format!("tensor {name:?} has rows of {}, not a multiple of {QUANT_BLOCK}", info.cols));
         }
         let data = &self.map[info.bytes.clone()];
-        // Files of this architecture hold rotary pairs side by side already.
-        Ok(Some(Source { kind: info.kind, cols: info.cols, rows: info.rows, data, unrotate: None }))
+        // Llama GGUF files already use the interleaved RoPE layout.
+        Ok(Some(SourceTensor { dtype: info.kind, cols: info.cols, rows: info.rows, data, rope_head_dim: None }))
     }
 
-    fn name(&self, part: Part) -> String {
+    fn name(&self, id: TensorId) -> String {
         let layer = |index: usize, name: &str| format!("blk.{index}.{name}.weight");
-        match part {
-            Part::Embedding => "token_embd.weight".to_owned(),
-            Part::Output => "output.weight".to_owned(),
-            Part::OutputNorm => "output_norm.weight".to_owned(),
-            Part::AttentionNorm(i) => layer(i, "attn_norm"),
-            Part::Query(i) => layer(i, "attn_q"),
-            Part::Key(i) => layer(i, "attn_k"),
-            Part::Value(i) => layer(i, "attn_v"),
-            Part::AttentionOut(i) => layer(i, "attn_output"),
-            Part::FfnNorm(i) => layer(i, "ffn_norm"),
-            Part::Gate(i) => layer(i, "ffn_gate"),
-            Part::Up(i) => layer(i, "ffn_up"),
-            Part::Down(i) => layer(i, "ffn_down"),
+        match id {
+            TensorId::Embedding => "token_embd.weight".to_owned(),
+            TensorId::Output => "output.weight".to_owned(),
+            TensorId::OutputNorm => "output_norm.weight".to_owned(),
+            TensorId::AttentionNorm(i) => layer(i, "attn_norm"),
+            TensorId::Query(i) => layer(i, "attn_q"),
+            TensorId::Key(i) => layer(i, "attn_k"),
+            TensorId::Value(i) => layer(i, "attn_v"),
+            TensorId::AttentionOut(i) => layer(i, "attn_output"),
+            TensorId::FfnNorm(i) => layer(i, "ffn_norm"),
+            TensorId::Gate(i) => layer(i, "ffn_gate"),
+            TensorId::Up(i) => layer(i, "ffn_up"),
+            TensorId::Down(i) => layer(i, "ffn_down"),
         }
     }
 }

@@ -1,12 +1,12 @@
-//! A Llama model in a Hugging Face folder: `config.json`, safetensors, tokenizer files.
+//! Reads a Llama model from a Hugging Face directory: `config.json`, safetensors and tokenizer
+//! files.
 //!
-//! Called by the loader; calls `safetensors` for headers over memory maps. Never: runs code from the folder, or accepts
-//! a setting it does not honour; what is not supported is refused by name.
+//! Unsupported settings are rejected, and code in the directory is never executed.
 
 use starling_engine::model_files::huggingface::malformed;
 use starling_engine::model_files::huggingface::read_json;
-use starling_engine::model_files::huggingface::read_json_if_there;
-use starling_engine::model_files::huggingface::bundle;
+use starling_engine::model_files::huggingface::read_optional_json;
+use starling_engine::model_files::huggingface::read_bundle;
 use starling_engine::model_files::huggingface::eos_ids;
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -21,126 +21,123 @@ use serde_json::Value;
 use starling_ids::TokenId;
 
 use crate::llama_config::LlamaConfig;
-use crate::llama_config::RotaryScaling;
-use crate::llama_config::rotary_angles;
-use starling_engine::model_files::map;
-use crate::quantization::BLOCK;
+use crate::llama_config::RopeScaling;
+use crate::llama_config::compute_inv_freq;
+use starling_engine::model_files::map_file;
+use crate::quantization::QUANT_BLOCK;
 use starling_engine::model_files::tensor_type::TensorType;
-use crate::repack::Source;
-use crate::weights::Part;
-use crate::weights::Tensors;
+use crate::repack::SourceTensor;
+use crate::weights::TensorId;
+use crate::weights::TensorProvider;
 use starling_engine::LoadError;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-/// One tensor of one file.
-struct Entry {
+/// Location and shape of a tensor in a safetensors shard.
+struct TensorEntry {
     file: usize,
     kind: TensorType,
     shape: Vec<usize>,
     bytes: Range<usize>,
 }
 
-/// An open folder.
-pub(super) struct HfModel {
+pub(super) struct HfTensors {
     files: Vec<Mmap>,
-    tensors: HashMap<String, Entry>,
-    tied: bool,
+    tensors: HashMap<String, TensorEntry>,
+    tied_embeddings: bool,
     head_dim: usize,
 }
 
-/// A folder's parts.
-pub(super) struct HfFolder {
+pub(super) struct HfCheckpoint {
     pub(super) config: LlamaConfig,
     pub(super) bundle: TokenizerBundle,
     pub(super) eos_ids: Vec<TokenId>,
-    pub(super) tensors: HfModel,
+    pub(super) tensors: HfTensors,
 }
 
 
 
 
 
-/// What the folder at `path` says about its model, when that is one we compute. Weights need not be there.
-pub(super) fn understand(path: &Path) -> Result<(Value, LlamaConfig), LoadError> {
+/// Reads and validates `config.json`. The weights need not be present.
+pub(super) fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError> {
     let config_path = path.join("config.json");
     let json = read_json(&config_path)?;
     let architecture = json["architectures"][0].as_str().unwrap_or("(none)");
     if architecture != "LlamaForCausalLM" {
         return Err(LoadError::Architecture { path: config_path, architecture: architecture.to_owned() });
     }
-    let config = config(&json).map_err(|reason| malformed(&config_path, reason))?;
+    let config = parse_config(&json).map_err(|reason| malformed(&config_path, reason))?;
     Ok((json, config))
 }
 
-/// Opens the folder at `path`.
-pub(super) fn open(path: &Path) -> Result<HfFolder, LoadError> {
-    let (json, config) = understand(path)?;
-    let tensors = HfModel::open(path, json["tie_word_embeddings"].as_bool().unwrap_or(false), config.head_dim)?;
-    let generation = read_json_if_there(&path.join("generation_config.json"))?;
-    let bundle = bundle(path, &generation)?;
+pub(super) fn open(path: &Path) -> Result<HfCheckpoint, LoadError> {
+    let (json, config) = read_config(path)?;
+    let tensors = HfTensors::open(path, json["tie_word_embeddings"].as_bool().unwrap_or(false), config.head_dim)?;
+    let generation = read_optional_json(&path.join("generation_config.json"))?;
+    let bundle = read_bundle(path, &generation)?;
     let eos_ids = eos_ids(&json, &generation);
-    Ok(HfFolder { config, bundle, eos_ids, tensors })
+    Ok(HfCheckpoint { config, bundle, eos_ids, tensors })
 }
 
 
-fn config(json: &Value) -> Result<LlamaConfig, String> {
-    for (key, plain) in [
+fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
+    for (key, supported) in [
         ("attention_bias", Value::Bool(false)),
         ("mlp_bias", Value::Bool(false)),
         ("hidden_act", Value::from("silu")),
         ("quantization_config", Value::Null),
     ] {
-        if !json[key].is_null() && json[key] != plain {
-            return Err(format!("{key} is {}, only {plain} is supported", json[key]));
+        if !json[key].is_null() && json[key] != supported {
+            return Err(format!("{key} is {}, only {supported} is supported", json[key]));
         }
     }
-    let count = |key: &str| {
-        let value = json[key].as_u64().ok_or_else(|| format!("{key} is missing or not a count"))?;
+    let read_usize = |key: &str| {
+        let value = json[key].as_u64().ok_or_else(|| format!("{key} is missing or not an unsigned integer"))?;
         usize::try_from(value).map_err(|_| format!("{key} is too large"))
     };
-    let (hidden, heads) = (count("hidden_size")?, count("num_attention_heads")?);
+    let (hidden_size, num_heads) = (read_usize("hidden_size")?, read_usize("num_attention_heads")?);
     let head_dim = match json["head_dim"].is_null() {
-        false => count("head_dim")?,
-        true => hidden.checked_div(heads).ok_or("num_attention_heads is 0")?,
+        false => read_usize("head_dim")?,
+        true => hidden_size.checked_div(num_heads).ok_or("num_attention_heads is 0")?,
     };
     if head_dim > 512 {
         return Err(format!("head_dim is {head_dim}, at most 512 is supported"));
     }
     let config = LlamaConfig {
-        layers: count("num_hidden_layers")?,
-        hidden,
-        ffn: count("intermediate_size")?,
-        heads,
-        kv_heads: if json["num_key_value_heads"].is_null() { heads } else { count("num_key_value_heads")? },
+        num_layers: read_usize("num_hidden_layers")?,
+        hidden_size,
+        intermediate_size: read_usize("intermediate_size")?,
+        num_heads,
+        num_kv_heads: if json["num_key_value_heads"].is_null() { num_heads } else { read_usize("num_key_value_heads")? },
         head_dim,
-        context: count("max_position_embeddings")?,
-        vocab: count("vocab_size")?,
-        epsilon: json["rms_norm_eps"].as_f64().unwrap_or(1e-6) as f32,
-        rotary: rotary(json, head_dim)?,
+        context_length: read_usize("max_position_embeddings")?,
+        vocab_size: read_usize("vocab_size")?,
+        rms_norm_eps: json["rms_norm_eps"].as_f64().unwrap_or(1e-6) as f32,
+        rope_inv_freq: rope_inv_freq(json, head_dim)?,
     };
-    config.check()?;
+    config.validate()?;
     Ok(config)
 }
 
-/// Rotary angles. Newer folders keep base and scaling together under `rope_parameters`.
-fn rotary(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
-    let newer = &json["rope_parameters"];
-    let scaling = if newer.is_null() { &json["rope_scaling"] } else { newer };
-    let base = newer["rope_theta"].as_f64().or(json["rope_theta"].as_f64()).unwrap_or(10_000.0);
-    let number = |key: &str| scaling[key].as_f64().ok_or_else(|| format!("rotary scaling has no number {key:?}"));
+/// Newer configs group the RoPE base and scaling under `rope_parameters`.
+fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
+    let rope_parameters = &json["rope_parameters"];
+    let scaling = if rope_parameters.is_null() { &json["rope_scaling"] } else { rope_parameters };
+    let base = rope_parameters["rope_theta"].as_f64().or(json["rope_theta"].as_f64()).unwrap_or(10_000.0);
+    let number = |key: &str| scaling[key].as_f64().ok_or_else(|| format!("RoPE scaling parameter {key:?} is missing or not a number"));
     let kind = scaling["rope_type"].as_str().or(scaling["type"].as_str()).unwrap_or("default");
     let scaling = match kind {
-        "default" => RotaryScaling::None,
-        "linear" => RotaryScaling::Linear(number("factor")?),
-        "llama3" => RotaryScaling::Llama3 {
+        "default" => RopeScaling::None,
+        "linear" => RopeScaling::Linear(number("factor")?),
+        "llama3" => RopeScaling::Llama3 {
             factor: number("factor")?,
-            low: number("low_freq_factor")?,
-            high: number("high_freq_factor")?,
-            original: number("original_max_position_embeddings")?,
+            low_freq_factor: number("low_freq_factor")?,
+            high_freq_factor: number("high_freq_factor")?,
+            original_context: number("original_max_position_embeddings")?,
         },
-        other => return Err(format!("rotary scaling {other:?} is not supported; default, linear and llama3 are")),
+        other => return Err(format!("unsupported RoPE scaling {other:?}; expected default, linear or llama3")),
     };
-    Ok(rotary_angles(head_dim, base, scaling))
+    Ok(compute_inv_freq(head_dim, base, scaling))
 }
 
 
@@ -148,17 +145,17 @@ fn rotary(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
 
 
 
-impl HfModel {
-    fn open(folder: &Path, tied: bool, head_dim: usize) -> Result<Self, LoadError> {
-        let mut model = Self { files: Vec::new(), tensors: HashMap::new(), tied, head_dim };
-        for path in shards(folder)? {
-            model.add(&path)?;
+impl HfTensors {
+    fn open(dir: &Path, tied_embeddings: bool, head_dim: usize) -> Result<Self, LoadError> {
+        let mut model = Self { files: Vec::new(), tensors: HashMap::new(), tied_embeddings, head_dim };
+        for path in shard_paths(dir)? {
+            model.add_shard(&path)?;
         }
         Ok(model)
     }
 
-    fn add(&mut self, path: &Path) -> Result<(), LoadError> {
-        let file = map(path)?;
+    fn add_shard(&mut self, path: &Path) -> Result<(), LoadError> {
+        let file = map_file(path)?;
         let parsed =
             SafeTensors::deserialize(&file).map_err(|error| malformed(path, format!("not safetensors: {error}")))?;
         for (name, tensor) in parsed.iter() {
@@ -166,12 +163,12 @@ impl HfModel {
                 Dtype::F32 => TensorType::F32,
                 Dtype::F16 => TensorType::F16,
                 Dtype::BF16 => TensorType::Bf16,
-                // Left out: whether the model needs it is seen when it is looked for.
+                // If the model needs this tensor, the lookup fails later.
                 _ => continue,
             };
             let start = tensor.data().as_ptr() as usize - file.as_ptr() as usize;
             let bytes = start..start + tensor.data().len();
-            let entry = Entry { file: self.files.len(), kind, shape: tensor.shape().to_vec(), bytes };
+            let entry = TensorEntry { file: self.files.len(), kind, shape: tensor.shape().to_vec(), bytes };
             self.tensors.insert(name.to_owned(), entry);
         }
         self.files.push(file);
@@ -179,32 +176,32 @@ impl HfModel {
     }
 }
 
-/// The weight files: one, or those an index lists.
-fn shards(folder: &Path) -> Result<Vec<PathBuf>, LoadError> {
-    let index_path = folder.join("model.safetensors.index.json");
+/// Returns the shards listed in the index, or the single weight file.
+fn shard_paths(dir: &Path) -> Result<Vec<PathBuf>, LoadError> {
+    let index_path = dir.join("model.safetensors.index.json");
     if !index_path.exists() {
-        return Ok(vec![folder.join("model.safetensors")]);
+        return Ok(vec![dir.join("model.safetensors")]);
     }
     let index = read_json(&index_path)?;
-    let listed = index["weight_map"].as_object().ok_or_else(|| malformed(&index_path, "weight_map is missing"))?;
-    let names: HashSet<&str> = listed.values().filter_map(Value::as_str).collect();
+    let weight_map = index["weight_map"].as_object().ok_or_else(|| malformed(&index_path, "weight_map is missing"))?;
+    let names: HashSet<&str> = weight_map.values().filter_map(Value::as_str).collect();
     let mut names: Vec<&str> = names.into_iter().collect();
     names.sort_unstable();
-    // A name with a path could point anywhere.
+    // Prevent path traversal.
     if let Some(name) = names.iter().find(|name| Path::new(name).components().count() != 1 || name.starts_with('.')) {
-        return Err(malformed(&index_path, format!("{name:?} is not a file of this folder")));
+        return Err(malformed(&index_path, format!("shard {name:?} is not a file in the model directory")));
     }
-    Ok(names.into_iter().map(|name| folder.join(name)).collect())
+    Ok(names.into_iter().map(|name| dir.join(name)).collect())
 }
 
-impl Tensors for HfModel {
-    fn find(&self, part: Part) -> Result<Option<Source<'_>>, String> {
-        if part == Part::Output && self.tied {
+impl TensorProvider for HfTensors {
+    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, String> {
+        if id == TensorId::Output && self.tied_embeddings {
             return Ok(None);
         }
-        let name = self.name(part);
+        let name = self.name(id);
         let Some(entry) = self.tensors.get(&name) else {
-            let optional = part != Part::Output;
+            let optional = id != TensorId::Output;
             return if optional {
                 Ok(None)
             } else {
@@ -216,29 +213,29 @@ impl Tensors for HfModel {
             [rows, cols] => (rows, cols),
             _ => return Err(format!("tensor {name:?} has shape {:?}, one or two dimensions are needed", entry.shape)),
         };
-        if rows > 1 && !cols.is_multiple_of(BLOCK) {
-            return Err(format!("tensor {name:?} has rows of {cols}, not a multiple of {BLOCK}"));
+        if rows > 1 && !cols.is_multiple_of(QUANT_BLOCK) {
+            return Err(format!("tensor {name:?} has rows of {cols}, not a multiple of {QUANT_BLOCK}"));
         }
-        let unrotate = matches!(part, Part::Query(_) | Part::Key(_)).then_some(self.head_dim);
+        let rope_head_dim = matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);
         let data = &self.files[entry.file][entry.bytes.clone()];
-        Ok(Some(Source { kind: entry.kind, cols, rows, data, unrotate }))
+        Ok(Some(SourceTensor { dtype: entry.kind, cols, rows, data, rope_head_dim }))
     }
 
-    fn name(&self, part: Part) -> String {
+    fn name(&self, id: TensorId) -> String {
         let layer = |index: usize, name: &str| format!("model.layers.{index}.{name}.weight");
-        match part {
-            Part::Embedding => "model.embed_tokens.weight".to_owned(),
-            Part::Output => "lm_head.weight".to_owned(),
-            Part::OutputNorm => "model.norm.weight".to_owned(),
-            Part::AttentionNorm(i) => layer(i, "input_layernorm"),
-            Part::Query(i) => layer(i, "self_attn.q_proj"),
-            Part::Key(i) => layer(i, "self_attn.k_proj"),
-            Part::Value(i) => layer(i, "self_attn.v_proj"),
-            Part::AttentionOut(i) => layer(i, "self_attn.o_proj"),
-            Part::FfnNorm(i) => layer(i, "post_attention_layernorm"),
-            Part::Gate(i) => layer(i, "mlp.gate_proj"),
-            Part::Up(i) => layer(i, "mlp.up_proj"),
-            Part::Down(i) => layer(i, "mlp.down_proj"),
+        match id {
+            TensorId::Embedding => "model.embed_tokens.weight".to_owned(),
+            TensorId::Output => "lm_head.weight".to_owned(),
+            TensorId::OutputNorm => "model.norm.weight".to_owned(),
+            TensorId::AttentionNorm(i) => layer(i, "input_layernorm"),
+            TensorId::Query(i) => layer(i, "self_attn.q_proj"),
+            TensorId::Key(i) => layer(i, "self_attn.k_proj"),
+            TensorId::Value(i) => layer(i, "self_attn.v_proj"),
+            TensorId::AttentionOut(i) => layer(i, "self_attn.o_proj"),
+            TensorId::FfnNorm(i) => layer(i, "post_attention_layernorm"),
+            TensorId::Gate(i) => layer(i, "mlp.gate_proj"),
+            TensorId::Up(i) => layer(i, "mlp.up_proj"),
+            TensorId::Down(i) => layer(i, "mlp.down_proj"),
         }
     }
 }

@@ -1,26 +1,26 @@
-//! What files give: the same model from either kind, and refusals that name what is wrong.
+//! Tests for loading GGUF and Hugging Face checkpoints.
 
 use std::fs;
 
 use serde_json::Value;
 
-use crate::llama_config::RotaryScaling;
-use crate::llama_config::rotary_angles;
+use crate::llama_config::RopeScaling;
+use crate::llama_config::compute_inv_freq;
 use super::bits;
-use super::feed;
+use super::prefill;
 use super::slots;
-use super::tiny_model::BASE;
+use super::tiny_model::ROPE_THETA;
 use super::tiny_model::CONTEXT;
-use super::tiny_model::DIM;
+use super::tiny_model::HEAD_DIM;
 use super::tiny_model::EPSILON;
 use super::tiny_model::FFN;
 use super::tiny_model::HEADS;
 use super::tiny_model::HIDDEN;
 use super::tiny_model::KV_HEADS;
 use super::tiny_model::LAYERS;
-use super::tiny_model::Store;
+use super::tiny_model::WeightFormat;
 use super::tiny_model::Tensor;
-use super::tiny_model::Tiny;
+use super::tiny_model::TinyModel;
 use super::tiny_model::VOCAB;
 use super::tiny_model::load;
 use crate::options::KernelChoice;
@@ -33,14 +33,14 @@ const TOKENS: [u32; 40] = [
 ];
 
 #[test]
-fn a_gguf_file_and_a_folder_of_the_same_weights_give_the_same_bits() {
-    let tiny = Tiny::new(7);
+fn gguf_and_safetensors_give_identical_logits() {
+    let tiny = TinyModel::new(7);
     let folder = tempfile::tempdir().unwrap();
-    tiny.folder(folder.path());
+    tiny.write_hf_dir(folder.path());
     let from_folder = load(folder.path().to_owned(), 2, KernelChoice::Auto).unwrap();
-    let from_gguf = tiny.load(Store::F32, 2, KernelChoice::Auto);
+    let from_gguf = tiny.load(WeightFormat::F32, 2, KernelChoice::Auto);
     let logits = |model: &super::super::EmbeddedModel| {
-        bits(&feed(&mut model.backend().unwrap().0, &slots(0, 3), &TOKENS, 0, 64))
+        bits(&prefill(&mut model.backend().unwrap().0, &slots(0, 3), &TOKENS, 0, 64))
     };
     assert_eq!(logits(&from_folder), logits(&from_gguf));
     assert_eq!(from_folder.card().eos_ids, [2]);
@@ -51,15 +51,15 @@ fn a_gguf_file_and_a_folder_of_the_same_weights_give_the_same_bits() {
     assert_eq!(tokenizer.encode("the<s>", false).unwrap().get_ids(), [7, 1]);
 }
 
-/// The forward pass in f64, written for clarity: the engine's numbers must be near it.
-struct Plain<'a>(&'a Tiny);
+/// Straightforward f64 forward pass.
+struct ReferenceModel<'a>(&'a TinyModel);
 
-impl Plain<'_> {
+impl ReferenceModel<'_> {
     fn tensor(&self, name: &str) -> &Tensor {
         &self.0.tensors[name]
     }
 
-    fn times(&self, name: &str, x: &[f64]) -> Vec<f64> {
+    fn matvec(&self, name: &str, x: &[f64]) -> Vec<f64> {
         let rows = self.tensor(name).data.chunks(x.len());
         rows.map(|row| row.iter().zip(x).map(|(w, x)| f64::from(*w) * x).sum()).collect()
     }
@@ -71,30 +71,30 @@ impl Plain<'_> {
     }
 
     /// Hugging Face rotates element i of a head with i + dim/2.
-    fn rotate(x: &mut [f64], position: usize) {
-        let angles = rotary_angles(DIM, BASE, RotaryScaling::None);
-        for head in x.chunks_mut(DIM) {
+    fn apply_rope(x: &mut [f64], position: usize) {
+        let angles = compute_inv_freq(HEAD_DIM, ROPE_THETA, RopeScaling::None);
+        for head in x.chunks_mut(HEAD_DIM) {
             for (i, angle) in angles.iter().enumerate() {
                 let (sine, cosine) = (position as f64 * angle).sin_cos();
-                let (a, b) = (head[i], head[i + DIM / 2]);
+                let (a, b) = (head[i], head[i + HEAD_DIM / 2]);
                 head[i] = a * cosine - b * sine;
-                head[i + DIM / 2] = a * sine + b * cosine;
+                head[i + HEAD_DIM / 2] = a * sine + b * cosine;
             }
         }
     }
 
-    fn attend(query: &[f64], keys: &[Vec<f64>], values: &[Vec<f64>]) -> Vec<f64> {
-        let mut out = vec![0.0; HEADS * DIM];
+    fn attention(query: &[f64], keys: &[Vec<f64>], values: &[Vec<f64>]) -> Vec<f64> {
+        let mut out = vec![0.0; HEADS * HEAD_DIM];
         for head in 0..HEADS {
-            let kv = head / (HEADS / KV_HEADS) * DIM;
-            let query = &query[head * DIM..][..DIM];
+            let kv = head / (HEADS / KV_HEADS) * HEAD_DIM;
+            let query = &query[head * HEAD_DIM..][..HEAD_DIM];
             let score =
-                |key: &Vec<f64>| query.iter().zip(&key[kv..]).map(|(q, k)| q * k).sum::<f64>() / (DIM as f64).sqrt();
+                |key: &Vec<f64>| query.iter().zip(&key[kv..]).map(|(q, k)| q * k).sum::<f64>() / (HEAD_DIM as f64).sqrt();
             let weights: Vec<f64> = keys.iter().map(|key| score(key).exp()).collect();
             let total: f64 = weights.iter().sum();
             for (weight, value) in weights.iter().zip(values) {
-                for d in 0..DIM {
-                    out[head * DIM + d] += weight / total * value[kv + d];
+                for d in 0..HEAD_DIM {
+                    out[head * HEAD_DIM + d] += weight / total * value[kv + d];
                 }
             }
         }
@@ -110,43 +110,43 @@ impl Plain<'_> {
             for (layer, (keys, values)) in cache.iter_mut().enumerate() {
                 let name = |part: &str| format!("model.layers.{layer}.{part}.weight");
                 let input = self.norm(&name("input_layernorm"), &x);
-                let mut query = self.times(&name("self_attn.q_proj"), &input);
-                let mut key = self.times(&name("self_attn.k_proj"), &input);
-                Self::rotate(&mut query, position);
-                Self::rotate(&mut key, position);
+                let mut query = self.matvec(&name("self_attn.q_proj"), &input);
+                let mut key = self.matvec(&name("self_attn.k_proj"), &input);
+                Self::apply_rope(&mut query, position);
+                Self::apply_rope(&mut key, position);
                 keys.push(key);
-                values.push(self.times(&name("self_attn.v_proj"), &input));
-                let attended = self.times(&name("self_attn.o_proj"), &Self::attend(&query, keys, values));
+                values.push(self.matvec(&name("self_attn.v_proj"), &input));
+                let attended = self.matvec(&name("self_attn.o_proj"), &Self::attention(&query, keys, values));
                 x.iter_mut().zip(attended).for_each(|(x, a)| *x += a);
                 let input = self.norm(&name("post_attention_layernorm"), &x);
-                let gate = self.times(&name("mlp.gate_proj"), &input);
-                let up = self.times(&name("mlp.up_proj"), &input);
+                let gate = self.matvec(&name("mlp.gate_proj"), &input);
+                let up = self.matvec(&name("mlp.up_proj"), &input);
                 let inner: Vec<f64> = gate.iter().zip(up).map(|(g, u)| g / (1.0 + (-g).exp()) * u).collect();
                 assert_eq!(inner.len(), FFN);
-                x.iter_mut().zip(self.times(&name("mlp.down_proj"), &inner)).for_each(|(x, a)| *x += a);
+                x.iter_mut().zip(self.matvec(&name("mlp.down_proj"), &inner)).for_each(|(x, a)| *x += a);
             }
         }
-        self.times("model.embed_tokens.weight", &self.norm("model.norm.weight", &x))
+        self.matvec("model.embed_tokens.weight", &self.norm("model.norm.weight", &x))
     }
 }
 
 #[test]
-fn logits_are_near_those_of_plain_arithmetic() {
-    let tiny = Tiny::new(11);
-    let expected = Plain(&tiny).logits(&TOKENS);
-    let spread = (expected.iter().map(|x| x * x).sum::<f64>() / expected.len() as f64).sqrt();
-    for (store, allowed) in [(Store::F32, 0.03), (Store::Q8_0, 0.03), (Store::Q4_1, 0.4)] {
-        let model = tiny.load(store, 1, KernelChoice::Auto);
-        let logits = feed(&mut model.backend().unwrap().0, &slots(0, 3), &TOKENS, 0, 64);
+fn logits_approximate_f64_reference() {
+    let tiny = TinyModel::new(11);
+    let expected = ReferenceModel(&tiny).logits(&TOKENS);
+    let rms = (expected.iter().map(|x| x * x).sum::<f64>() / expected.len() as f64).sqrt();
+    for (format, tolerance) in [(WeightFormat::F32, 0.03), (WeightFormat::Q8_0, 0.03), (WeightFormat::Q4_1, 0.4)] {
+        let model = tiny.load(format, 1, KernelChoice::Auto);
+        let logits = prefill(&mut model.backend().unwrap().0, &slots(0, 3), &TOKENS, 0, 64);
         let squares = logits.iter().zip(&expected).map(|(a, b)| (f64::from(*a) - b).powi(2));
-        let error = (squares.sum::<f64>() / expected.len() as f64).sqrt() / spread;
-        assert!(error < allowed, "{store:?}: relative error {error}");
+        let error = (squares.sum::<f64>() / expected.len() as f64).sqrt() / rms;
+        assert!(error < tolerance, "{format:?}: relative error {error}");
     }
 }
 
-fn refusal(change: impl Fn(&mut Value)) -> LoadError {
+fn load_error_with_config(change: impl Fn(&mut Value)) -> LoadError {
     let folder = tempfile::tempdir().unwrap();
-    Tiny::new(1).folder(folder.path());
+    TinyModel::new(1).write_hf_dir(folder.path());
     let path = folder.path().join("config.json");
     let mut config: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
     change(&mut config);
@@ -155,37 +155,37 @@ fn refusal(change: impl Fn(&mut Value)) -> LoadError {
 }
 
 #[test]
-fn folders_of_other_models_are_refused_by_name() {
-    let error = refusal(|config| config["architectures"] = serde_json::json!(["Qwen2ForCausalLM"]));
+fn unsupported_config_errors_name_the_cause() {
+    let error = load_error_with_config(|config| config["architectures"] = serde_json::json!(["Qwen2ForCausalLM"]));
     assert!(matches!(&error, LoadError::Architecture { architecture, .. } if architecture == "Qwen2ForCausalLM"));
-    let error = refusal(|config| config["rope_scaling"] = serde_json::json!({"rope_type": "yarn", "factor": 4.0}));
+    let error = load_error_with_config(|config| config["rope_scaling"] = serde_json::json!({"rope_type": "yarn", "factor": 4.0}));
     assert!(error.to_string().contains("yarn"), "{error}");
-    let error = refusal(|config| config["attention_bias"] = true.into());
+    let error = load_error_with_config(|config| config["attention_bias"] = true.into());
     assert!(error.to_string().contains("attention_bias"), "{error}");
-    let error = refusal(|config| config["tie_word_embeddings"] = false.into());
+    let error = load_error_with_config(|config| config["tie_word_embeddings"] = false.into());
     assert!(error.to_string().contains("lm_head.weight"), "{error}");
-    let error = refusal(|config| config["intermediate_size"] = 128.into());
+    let error = load_error_with_config(|config| config["intermediate_size"] = 128.into());
     assert!(error.to_string().contains("mlp.") && error.to_string().contains("128"), "{error}");
     let error = load("/nowhere/at/all.gguf".into(), 1, KernelChoice::Auto).unwrap_err();
     assert!(matches!(error, LoadError::Io { .. }));
 }
 
 #[test]
-fn a_damaged_gguf_file_is_refused_and_never_panics() {
-    let whole = Tiny::new(1).gguf(Store::Q4_1);
+fn corrupt_gguf_is_rejected_without_panic() {
+    let intact = TinyModel::new(1).to_gguf(WeightFormat::Q4_1);
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("damaged.gguf");
-    for share in 1..60 {
-        fs::write(&path, &whole[..whole.len() * share / 60]).unwrap();
+    for sixtieths in 1..60 {
+        fs::write(&path, &intact[..intact.len() * sixtieths / 60]).unwrap();
         let error = load(path.clone(), 1, KernelChoice::Auto).unwrap_err();
-        assert!(matches!(error, LoadError::Malformed { .. }), "{share}: {error}");
+        assert!(matches!(error, LoadError::Malformed { .. }), "{sixtieths}: {error}");
     }
-    // Any byte of the header may be wrong: loaded or refused, nothing else.
-    for at in (0..2_000).step_by(3) {
-        let mut bytes = whole.clone();
-        bytes[at] ^= 0x41;
+    // A corrupt header may load or fail, but must not panic.
+    for offset in (0..2_000).step_by(3) {
+        let mut bytes = intact.clone();
+        bytes[offset] ^= 0x41;
         fs::write(&path, &bytes).unwrap();
-        let _loaded_or_refused = load(path.clone(), 1, KernelChoice::Auto);
+        let _result = load(path.clone(), 1, KernelChoice::Auto);
     }
     assert_eq!((VOCAB, CONTEXT), (299, 1024));
 }

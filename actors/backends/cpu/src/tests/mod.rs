@@ -1,4 +1,4 @@
-//! Tests of the embedded engine as a whole: over a tiny made-up model, and over the default one.
+//! End-to-end CPU backend tests, using a tiny synthetic model and the default model.
 
 mod resumption;
 mod determinism;
@@ -13,21 +13,22 @@ use starling_engine::backend::Backend;
 use starling_engine::backend::Batch;
 use starling_engine::backend::BatchItem;
 use starling_engine::backend::BlockSlot;
-use starling_engine::backend::Row;
+use starling_engine::backend::LogitsRow;
 
-/// Feeds `tokens` in chunks of `chunk`, starting at position `start`; returns the logits after the last one.
-fn feed(backend: &mut impl Backend, blocks: &[BlockSlot], tokens: &[TokenId], start: usize, chunk: usize) -> Vec<f32> {
+/// Feeds `tokens` in chunks of `chunk`, starting at position `start`; returns the logits after the
+/// last one.
+fn prefill(backend: &mut impl Backend, blocks: &[BlockSlot], tokens: &[TokenId], start: usize, chunk: usize) -> Vec<f32> {
     let mut logits = Vec::new();
     for (index, tokens) in tokens.chunks(chunk).enumerate() {
-        let item = BatchItem { tokens, start: start + index * chunk, blocks, wants_logits: true };
+        let item = BatchItem { tokens, start: start + index * chunk, blocks, needs_logits: true };
         let computed = backend.forward(&Batch { items: vec![item] }).unwrap();
-        logits = dense(computed.rows[0]);
+        logits = dense_logits(computed.rows[0]);
     }
     logits
 }
 
-fn dense(row: Row<'_>) -> Vec<f32> {
-    let Row::Dense(logits) = row else { panic!("a model that computes gives logits") };
+fn dense_logits(row: LogitsRow<'_>) -> Vec<f32> {
+    let LogitsRow::Dense(logits) = row else { panic!("expected dense logits") };
     logits.to_vec()
 }
 

@@ -1,9 +1,9 @@
-//! An answer that broke on another engine and goes on here says what it would have said, wherever it was cut.
+//! A request resumed from any partial output produces the same tokens as an uninterrupted one.
 
 use starling_ids::TokenId;
 
-use super::tiny_model::Store;
-use super::tiny_model::Tiny;
+use super::tiny_model::WeightFormat;
+use super::tiny_model::TinyModel;
 use starling_engine::Engine;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
@@ -14,29 +14,29 @@ use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 
 const PROMPT: [TokenId; 21] = [40, 81, 7, 200, 133, 12, 55, 90, 40, 41, 42, 43, 250, 251, 252, 5, 6, 7, 100, 101, 102];
-const TOKENS_MAX: u32 = 40;
+const MAX_TOKENS: u32 = 40;
 
-/// The answer's new tokens and why it ended.
-fn answer(
+/// Returns the tokens that follow `prior_output`, and the finish reason.
+fn generate(
     engine: &mut dyn Engine,
-    said: &[TokenId],
+    prior_output: &[TokenId],
     sampling: &SamplingParams,
     stop: &StopParams,
 ) -> (Vec<TokenId>, FinishReason) {
     let (mut sampling, mut stop) = (sampling.clone(), stop.clone());
-    // What a second choice of the same request draws with.
+    // Use the seed of the request's second choice.
     sampling.seed = sampling.seed.wrapping_add(1);
-    stop.tokens_max -= said.len() as u32;
+    stop.max_tokens -= prior_output.len() as u32;
     let request = SequenceRequest {
-        id: SequenceId(1 + said.len() as u64),
-        prompt: [&PROMPT[..], said].concat().into(),
-        answered: said.len() as u32,
+        id: SequenceId(1 + prior_output.len() as u64),
+        prompt: [&PROMPT[..], prior_output].concat().into(),
+        resumed_tokens: prior_output.len() as u32,
         hash_seed: engine.capabilities().card.hash_seed,
         sampling,
         stop,
         logprobs: None,
         priority: 0,
-        guide: None,
+        structured_output: None,
     };
     engine.submit(request).unwrap();
     let mut tokens = Vec::new();
@@ -50,38 +50,38 @@ fn answer(
     }
 }
 
-/// Ways to choose that remember what was said, each beside when to end.
-fn memories() -> Vec<(SamplingParams, StopParams)> {
-    let end = StopParams { tokens_max: TOKENS_MAX, tokens_min: 0, token_ids: Vec::new(), ignore_eos: true };
+/// Sampling and stop parameters whose behavior depends on earlier output.
+fn sampling_cases() -> Vec<(SamplingParams, StopParams)> {
+    let length_stop = StopParams { max_tokens: MAX_TOKENS, min_tokens: 0, token_ids: Vec::new(), ignore_eos: true };
     let greedy = SamplingParams::greedy();
-    let drawn = SamplingParams { temperature: 1.3, seed: 77, ..greedy.clone() };
-    let counted = SamplingParams { presence_penalty: 1.5, frequency_penalty: 0.9, ..greedy.clone() };
-    let late = StopParams { tokens_min: 25, token_ids: (0..150).collect(), ignore_eos: false, ..end.clone() };
+    let random = SamplingParams { temperature: 1.3, seed: 77, ..greedy.clone() };
+    let penalized = SamplingParams { presence_penalty: 1.5, frequency_penalty: 0.9, ..greedy.clone() };
+    let min_tokens_stop = StopParams { min_tokens: 25, token_ids: (0..150).collect(), ignore_eos: false, ..length_stop.clone() };
     vec![
-        (greedy.clone(), end.clone()),
-        (counted.clone(), end.clone()),
-        (SamplingParams { repetition_penalty: 1.4, ..greedy.clone() }, end.clone()),
-        (SamplingParams { top_k: 20, top_p: 0.9, min_p: 0.01, ..drawn.clone() }, end.clone()),
-        (SamplingParams { temperature: 0.8, seed: 3, ..counted }, end),
-        (SamplingParams { logit_bias: vec![(9, 4.0)], repetition_penalty: 1.2, ..drawn }, late.clone()),
-        (greedy, late),
+        (greedy.clone(), length_stop.clone()),
+        (penalized.clone(), length_stop.clone()),
+        (SamplingParams { repetition_penalty: 1.4, ..greedy.clone() }, length_stop.clone()),
+        (SamplingParams { top_k: 20, top_p: 0.9, min_p: 0.01, ..random.clone() }, length_stop.clone()),
+        (SamplingParams { temperature: 0.8, seed: 3, ..penalized }, length_stop),
+        (SamplingParams { logit_bias: vec![(9, 4.0)], repetition_penalty: 1.2, ..random }, min_tokens_stop.clone()),
+        (greedy, min_tokens_stop),
     ]
 }
 
 #[test]
-fn an_answer_goes_on_from_every_cut_as_if_it_had_not_been_cut() {
-    let model = Tiny::new(11).load(Store::Q8_0, 1, KernelChoice::Auto);
-    for (at, (sampling, stop)) in memories().iter().enumerate() {
-        let (whole, finish) = answer(&mut *model.engine(), &[], sampling, stop);
-        assert!(whole.len() >= stop.tokens_min.max(20) as usize, "way {at}: {} tokens", whole.len());
-        // One engine remembers blocks of earlier cuts, the other computes all anew.
-        let mut warm = model.engine();
-        for cut in 1..whole.len() {
-            let expected = (whole[cut..].to_vec(), finish);
-            assert_eq!(answer(&mut *warm, &whole[..cut], sampling, stop), expected, "way {at}, cut at {cut}");
-            if cut % 8 == 1 {
-                let fresh = answer(&mut *model.engine(), &whole[..cut], sampling, stop);
-                assert_eq!(fresh, expected, "way {at}, cut at {cut}, without a cache");
+fn resumed_output_matches_uninterrupted_output() {
+    let model = TinyModel::new(11).load(WeightFormat::Q8_0, 1, KernelChoice::Auto);
+    for (case, (sampling, stop)) in sampling_cases().iter().enumerate() {
+        let (full_output, finish) = generate(&mut *model.create_engine(), &[], sampling, stop);
+        assert!(full_output.len() >= stop.min_tokens.max(20) as usize, "case {case}: {} tokens", full_output.len());
+        // The warm engine reuses cached blocks, while a fresh one recomputes them.
+        let mut warm = model.create_engine();
+        for split in 1..full_output.len() {
+            let expected = (full_output[split..].to_vec(), finish);
+            assert_eq!(generate(&mut *warm, &full_output[..split], sampling, stop), expected, "case {case}, resumed at {split}");
+            if split % 8 == 1 {
+                let fresh = generate(&mut *model.create_engine(), &full_output[..split], sampling, stop);
+                assert_eq!(fresh, expected, "case {case}, resumed at {split} with a cold cache");
             }
         }
     }

@@ -1,19 +1,18 @@
-//! The server's KV events: subscribed to, put in order, told in our names.
+//! Subscribes to the server's KV events, orders them and translates them to Starling block hashes.
 //!
-//! A task of the io thread. What it knows is worth what its connection is worth: when that breaks, every block is forgotten, and the
-//! next one begins with all that the server still has in its replay buffer. A gap is asked for at the replay socket; without one,
-//! or when that cannot close it, everything is forgotten, which costs a router's expectation and never a wrong one.
-//! Bounds: [`BLOCKS_MAX`] blocks of the server; those of the feed and of the wire. Never: gives up.
+//! Sequence gaps are filled from the replay socket. An unrecoverable gap or a disconnect clears the
+//! inventory, so routers may miss cache hits but do not rely on stale blocks. The subscriber
+//! reconnects with exponential backoff and then requests a full replay.
 
-use crate::options::Endpoint;
+use crate::options::ZmqEndpoint;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_kv::engine_events::Adapter;
-use starling_kv::engine_events::Arrival;
-use starling_kv::engine_events::BlockTokensDiffer;
-use starling_kv::engine_events::Feed;
-use starling_kv::engine_events::Step;
+use starling_kv::engine_events::EventTranslator;
+use starling_kv::engine_events::MessageSource;
+use starling_kv::engine_events::BlockSizeMismatch;
+use starling_kv::engine_events::EventSequencer;
+use starling_kv::engine_events::SequencerOutput;
 use starling_kv::engine_events::decode;
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
@@ -25,115 +24,112 @@ use tokio::time::Instant;
 use tokio::time::sleep;
 use tokio::time::timeout;
 
-use crate::protocol::fields::seed_of;
-use crate::task_context::News;
-use crate::task_context::Outlet;
-use crate::task_context::Shared;
+use crate::protocol::fields::seed_from_salt;
+use crate::task_context::IoEvent;
+use crate::task_context::EventSender;
+use crate::task_context::TaskContext;
 use super::zmtp;
 use super::zmtp::Decoder;
-use super::zmtp::Item;
-use super::zmtp::Kind;
+use super::zmtp::ZmtpItem;
+use super::zmtp::SocketType;
 
-/// Blocks of the server that are known at once.
-const BLOCKS_MAX: usize = 1 << 20;
-/// How long a connection and its handshake may take.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// How long the replay socket may be silent while something is asked of it.
-const REPLAY_WITHIN: Duration = Duration::from_secs(5);
-/// How long a subscription may take to be in force.
-const SETTLE: Duration = Duration::from_millis(200);
-/// Between two tries to connect, at first and at most.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// The number by which the replay socket says that it has sent all.
+const MAX_TRACKED_BLOCKS: usize = 1 << 20;
+/// Covers the TCP connection and the ZMTP handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Idle timeout during a replay.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for a subscription to take effect on the publisher.
+const SUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
+/// Initial and maximum reconnect delay.
+const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// Sequence number that marks the end of a replay.
 const REPLAY_END: u64 = u64::MAX;
 
 
 
 
 
-/// Listens until the runtime ends.
-pub(crate) async fn listen(shared: Arc<Shared>, outlet: Outlet) {
-    let Some(endpoint) = &shared.options.events else { return };
-    let mut pause = RETRY.0;
+/// Runs until the runtime shuts down or the server's block size proves incompatible.
+pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
+    let Some(endpoint) = &context.options.events else { return };
+    let mut backoff = RECONNECT_BACKOFF.0;
     loop {
-        let why = match Socket::open(endpoint, Kind::Sub).await {
+        let error = match ZmtpSocket::connect(endpoint, SocketType::Sub).await {
             Err(error) => error,
             Ok(socket) => {
-                pause = RETRY.0;
-                tracing::info!(%endpoint, "listening to the engine's KV events");
-                // What is asked to be sent again shall reach up to what is published from now on.
-                sleep(SETTLE).await;
-                let mut listener = Listener::new(&shared, &outlet);
-                let error = listener.run(socket).await;
-                // Nobody knows what is stored meanwhile.
-                outlet.send(News::Blocks(nothing())).await;
-                tracing::warn!(%endpoint, %error, "the engine's KV events ended; its blocks are forgotten");
-                if matches!(error, Ended::Blocks(_)) {
+                backoff = RECONNECT_BACKOFF.0;
+                tracing::info!(%endpoint, "subscribed to the engine's KV events");
+                // Wait for the subscription, so that no event falls between the replay and the live
+                // stream.
+                sleep(SUBSCRIBE_DELAY).await;
+                let mut subscriber = Subscriber::new(&context, &sender);
+                let error = subscriber.run(socket).await;
+                // The cache may change while disconnected.
+                sender.send(IoEvent::KvEvents(clear_all_events())).await;
+                tracing::warn!(%endpoint, %error, "KV event stream ended; clearing the block inventory");
+                if matches!(error, SubscriberError::BlockSizeMismatch(_)) {
                     return;
                 }
                 error
             }
         };
-        tracing::debug!(%endpoint, %why, "no KV events");
-        sleep(pause).await;
-        pause = (pause * 2).min(RETRY.1);
+        tracing::debug!(%endpoint, %error, "KV event stream unavailable; retrying");
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
     }
 }
 
-/// That nothing is stored anywhere.
-fn nothing() -> Vec<KvEvent> {
-    let below = [Tier::Host, Tier::Disk].map(|tier| KvEvent::ClearedBelow { tier });
-    [KvEvent::Cleared].into_iter().chain(below).collect()
+fn clear_all_events() -> Vec<KvEvent> {
+    let offload_tiers = [Tier::Host, Tier::Disk].map(|tier| KvEvent::OffloadCleared { tier });
+    [KvEvent::Cleared].into_iter().chain(offload_tiers).collect()
 }
 
-/// Why a connection is of no use any more.
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum SubscriberError {
     #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error(transparent)]
     Zmtp(#[from] zmtp::ZmtpError),
-    #[error("the other side closed the connection")]
+    #[error("connection closed by peer")]
     Closed,
-    #[error("no connection within {} s", CONNECT_WITHIN.as_secs())]
-    Late,
+    #[error("connection timed out after {} s", CONNECT_TIMEOUT.as_secs())]
+    ConnectTimeout,
     #[error(transparent)]
-    Blocks(#[from] BlockTokensDiffer),
+    BlockSizeMismatch(#[from] BlockSizeMismatch),
 }
 
-/// One connection.
-struct Socket {
+struct ZmtpSocket {
     stream: TcpStream,
     decoder: Decoder,
     buffer: Vec<u8>,
 }
 
-impl Socket {
-    async fn open(endpoint: &Endpoint, kind: Kind) -> Result<Self, Ended> {
+impl ZmtpSocket {
+    async fn connect(endpoint: &ZmqEndpoint, socket_type: SocketType) -> Result<Self, SubscriberError> {
         let open = async {
             let host = endpoint.host.trim_start_matches('[').trim_end_matches(']');
             let mut stream = TcpStream::connect((host, endpoint.port)).await?;
             stream.write_all(&zmtp::greeting()).await?;
-            stream.write_all(&zmtp::ready(kind)).await?;
+            stream.write_all(&zmtp::ready(socket_type)).await?;
             let mut socket = Self { stream, decoder: Decoder::default(), buffer: vec![0; 1 << 16] };
-            while socket.item().await? != Item::Ready {}
-            if kind == Kind::Sub {
+            while socket.recv().await? != ZmtpItem::Ready {}
+            if socket_type == SocketType::Sub {
                 socket.stream.write_all(&zmtp::subscribe(b"")).await?;
             }
             Ok(socket)
         };
-        timeout(CONNECT_WITHIN, open).await.map_err(|_| Ended::Late)?
+        timeout(CONNECT_TIMEOUT, open).await.map_err(|_| SubscriberError::ConnectTimeout)?
     }
 
-    /// The next item. May be dropped at any time: nothing is lost.
-    async fn item(&mut self) -> Result<Item, Ended> {
+    /// Receives the next item. Cancel-safe.
+    async fn recv(&mut self) -> Result<ZmtpItem, SubscriberError> {
         loop {
             if let Some(item) = self.decoder.next()? {
                 return Ok(item);
             }
             let read = self.stream.read(&mut self.buffer).await?;
             if read == 0 {
-                return Err(Ended::Closed);
+                return Err(SubscriberError::Closed);
             }
             self.decoder.push(&self.buffer[..read]);
         }
@@ -141,65 +137,64 @@ impl Socket {
 }
 
 /// Reads the events of one connection.
-struct Listener<'a> {
-    shared: &'a Shared,
-    outlet: &'a Outlet,
-    feed: Feed,
-    /// The replay socket while something is asked of it.
-    replay: Option<Socket>,
-    /// Until when it must say something.
-    patience: Instant,
-    /// What to ask of it next.
-    ask: Option<u64>,
+struct Subscriber<'a> {
+    context: &'a TaskContext,
+    sender: &'a EventSender,
+    sequencer: EventSequencer,
+    /// Open only during a replay.
+    replay: Option<ZmtpSocket>,
+    replay_deadline: Instant,
+    /// First sequence number of the next replay request.
+    pending_replay_from: Option<u64>,
     gaps: u64,
-    odd: u64,
+    num_malformed: u64,
 }
 
-impl<'a> Listener<'a> {
-    fn new(shared: &'a Shared, outlet: &'a Outlet) -> Self {
-        let (seed, block_tokens) = shared.naming;
-        let feed = Feed::new(Adapter::new(seed, block_tokens, BLOCKS_MAX).salted_by(seed_of));
-        // What was stored before is asked for at once.
-        let ask = shared.options.replay.is_some().then_some(0);
-        Self { shared, outlet, feed, replay: None, patience: Instant::now(), ask, gaps: 0, odd: 0 }
+impl<'a> Subscriber<'a> {
+    fn new(context: &'a TaskContext, sender: &'a EventSender) -> Self {
+        let (seed, block_size) = context.block_hashing;
+        let sequencer = EventSequencer::new(EventTranslator::new(seed, block_size, MAX_TRACKED_BLOCKS).with_salt_resolver(seed_from_salt));
+        // Start with a full replay to learn the existing cache contents.
+        let pending_replay_from = context.options.replay.is_some().then_some(0);
+        Self { context, sender, sequencer, replay: None, replay_deadline: Instant::now(), pending_replay_from, gaps: 0, num_malformed: 0 }
     }
 
-    async fn run(&mut self, mut live: Socket) -> Ended {
+    async fn run(&mut self, mut live: ZmtpSocket) -> SubscriberError {
         loop {
-            if let Err(ended) = self.begin_replay().await {
-                return ended;
+            if let Err(error) = self.begin_replay().await {
+                return error;
             }
-            let turned = tokio::select! {
-                item = live.item() => self.live(&mut live, item).await,
-                item = replayed(&mut self.replay, self.patience) => self.replayed(item).await,
+            let result = tokio::select! {
+                item = live.recv() => self.handle_live(&mut live, item).await,
+                item = recv_replayed(&mut self.replay, self.replay_deadline) => self.handle_replayed(item).await,
             };
-            if let Err(ended) = turned {
-                return ended;
+            if let Err(error) = result {
+                return error;
             }
         }
     }
 
-    async fn live(&mut self, live: &mut Socket, item: Result<Item, Ended>) -> Result<(), Ended> {
+    async fn handle_live(&mut self, live: &mut ZmtpSocket, item: Result<ZmtpItem, SubscriberError>) -> Result<(), SubscriberError> {
         match item? {
-            Item::Ready => {}
-            Item::Ping(pong) => live.stream.write_all(&pong).await?,
-            Item::Message(frames) => {
-                let [_, number, payload] = frames.as_slice() else {
-                    self.note_odd("a message of other than three frames");
+            ZmtpItem::Ready => {}
+            ZmtpItem::Ping(pong) => live.stream.write_all(&pong).await?,
+            ZmtpItem::Message(frames) => {
+                let [_, seq_frame, payload] = frames.as_slice() else {
+                    self.record_malformed("expected three frames");
                     return Ok(());
                 };
-                self.take(number, payload, Arrival::Live).await?;
+                self.handle_message(seq_frame, payload, MessageSource::Live).await?;
             }
         }
         Ok(())
     }
 
-    async fn replayed(&mut self, item: Option<Result<Item, Ended>>) -> Result<(), Ended> {
-        self.patience = Instant::now() + REPLAY_WITHIN;
-        let ended = match item {
-            Some(Ok(Item::Message(frames))) => match frames.as_slice() {
-                [.., number, payload] if number_of(number) != Some(REPLAY_END) => {
-                    self.take(number, payload, Arrival::Replayed).await?;
+    async fn handle_replayed(&mut self, item: Option<Result<ZmtpItem, SubscriberError>>) -> Result<(), SubscriberError> {
+        self.replay_deadline = Instant::now() + REPLAY_TIMEOUT;
+        let is_finished = match item {
+            Some(Ok(ZmtpItem::Message(frames))) => match frames.as_slice() {
+                [.., seq_frame, payload] if parse_sequence_number(seq_frame) != Some(REPLAY_END) => {
+                    self.handle_message(seq_frame, payload, MessageSource::Replayed).await?;
                     false
                 }
                 _ => true,
@@ -207,93 +202,94 @@ impl<'a> Listener<'a> {
             Some(Ok(_)) => false,
             Some(Err(_)) | None => true,
         };
-        if ended {
+        if is_finished {
             self.replay = None;
-            // A gap that showed while it ran may lie behind what it sent: it is asked once more.
-            if self.ask.is_none() {
-                let step = self.feed.replay_ended()?;
-                self.tell(step).await;
+            // A gap detected during this replay may lie beyond its end and needs another replay.
+            if self.pending_replay_from.is_none() {
+                let step = self.sequencer.finish_replay()?;
+                self.apply_step(step).await;
             }
         }
         Ok(())
     }
 
-    /// Takes a message; one that cannot be read counts as lost.
-    async fn take(&mut self, number: &[u8], payload: &[u8], by: Arrival) -> Result<(), Ended> {
-        let Some(seq) = number_of(number) else {
-            self.note_odd("a message without a number");
+    /// Processes an event batch. A malformed batch counts as lost.
+    async fn handle_message(&mut self, seq_frame: &[u8], payload: &[u8], arrival: MessageSource) -> Result<(), SubscriberError> {
+        let Some(seq) = parse_sequence_number(seq_frame) else {
+            self.record_malformed("invalid sequence number frame");
             return Ok(());
         };
         match decode(payload) {
             Ok(batch) => {
-                let step = self.feed.message(seq, batch.events, by)?;
-                self.tell(step).await;
+                let step = self.sequencer.handle_message(seq, batch.events, arrival)?;
+                self.apply_step(step).await;
             }
-            Err(error) => self.note_odd(&error.to_string()),
+            Err(error) => self.record_malformed(&error.to_string()),
         }
         Ok(())
     }
 
-    fn note_odd(&mut self, what: &str) {
-        if self.odd == 0 {
-            tracing::warn!(what, "the engine sent KV events that cannot be read; they count as lost");
+    fn record_malformed(&mut self, reason: &str) {
+        if self.num_malformed == 0 {
+            tracing::warn!(reason, "dropping malformed KV events from the engine");
         }
-        self.odd += 1;
+        self.num_malformed += 1;
         metrics::counter!(Metric::EngineEventsLost.name(), "reason" => "unreadable").increment(1);
     }
 
-    async fn tell(&mut self, step: Step) {
-        let lost = self.feed.gaps().saturating_sub(self.gaps);
+    async fn apply_step(&mut self, step: SequencerOutput) {
+        let lost = self.sequencer.gaps().saturating_sub(self.gaps);
         if lost > 0 {
-            self.gaps = self.feed.gaps();
+            self.gaps = self.sequencer.gaps();
             metrics::counter!(Metric::EngineEventsLost.name(), "reason" => "gap").increment(lost);
-            tracing::warn!("KV events of the engine were lost; its blocks are forgotten");
+            tracing::warn!("unrecoverable gap in KV events; clearing the block inventory");
         }
         if step.replay_from.is_some() {
-            self.ask = step.replay_from;
+            self.pending_replay_from = step.replay_from;
         }
         if !step.events.is_empty() {
-            self.outlet.send(News::Blocks(step.events)).await;
+            self.sender.send(IoEvent::KvEvents(step.events)).await;
         }
     }
 
-    /// Asks for what is missing, when something is and nothing is asked.
-    async fn begin_replay(&mut self) -> Result<(), Ended> {
+    /// Starts the pending replay unless one is already running.
+    async fn begin_replay(&mut self) -> Result<(), SubscriberError> {
         if self.replay.is_some() {
             return Ok(());
         }
-        let Some(from) = self.ask.take() else { return Ok(()) };
-        self.patience = Instant::now() + REPLAY_WITHIN;
-        let Some(endpoint) = &self.shared.options.replay else {
-            let step = self.feed.replay_ended()?;
-            self.tell(step).await;
+        let Some(from) = self.pending_replay_from.take() else { return Ok(()) };
+        self.replay_deadline = Instant::now() + REPLAY_TIMEOUT;
+        let Some(endpoint) = &self.context.options.replay else {
+            let step = self.sequencer.finish_replay()?;
+            self.apply_step(step).await;
             return Ok(());
         };
-        let asked = async {
-            let mut socket = Socket::open(endpoint, Kind::Dealer).await?;
+        let request = async {
+            let mut socket = ZmtpSocket::connect(endpoint, SocketType::Dealer).await?;
             socket.stream.write_all(&zmtp::message(&[b"", &from.to_be_bytes()])).await?;
-            Ok::<_, Ended>(socket)
+            Ok::<_, SubscriberError>(socket)
         };
-        match asked.await {
+        match request.await {
             Ok(socket) => self.replay = Some(socket),
             Err(error) => {
-                tracing::warn!(%endpoint, %error, "KV events that are missing cannot be asked for");
-                let step = self.feed.replay_ended()?;
-                self.tell(step).await;
+                tracing::warn!(%endpoint, %error, "failed to request KV event replay");
+                let step = self.sequencer.finish_replay()?;
+                self.apply_step(step).await;
             }
         }
         Ok(())
     }
 }
 
-/// What the replay socket says; `None` when it is silent for too long. Waits for ever while nothing is asked.
-async fn replayed(socket: &mut Option<Socket>, until: Instant) -> Option<Result<Item, Ended>> {
+/// Receives from the replay socket, or returns `None` at `deadline`. Never completes without a
+/// socket.
+async fn recv_replayed(socket: &mut Option<ZmtpSocket>, deadline: Instant) -> Option<Result<ZmtpItem, SubscriberError>> {
     match socket {
-        Some(socket) => tokio::time::timeout_at(until, socket.item()).await.ok(),
+        Some(socket) => tokio::time::timeout_at(deadline, socket.recv()).await.ok(),
         None => std::future::pending().await,
     }
 }
 
-fn number_of(frame: &[u8]) -> Option<u64> {
+fn parse_sequence_number(frame: &[u8]) -> Option<u64> {
     frame.try_into().ok().map(u64::from_be_bytes)
 }

@@ -1,75 +1,73 @@
 //! Encodes and decodes the JSON fields that several protocols share.
 
-use super::types::End;
+use super::types::StreamEnd;
 use serde_json::Value;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use starling_engine::SequenceFault;
+use starling_engine::SequenceError;
 use starling_engine::SequenceRequest;
 use starling_protocol::sampling::SampledToken;
 
-/// The salt by which a server keeps the cache of one seed apart. It names the seed, so that the server's events can be read.
-pub(crate) fn salt(request: &SequenceRequest, seed: HashSeed) -> Option<String> {
-    (request.hash_seed != seed).then(|| format!("{SALT}{:032x}", request.hash_seed.0))
+/// Returns the cache salt for a request with a non-default hash seed. The salt encodes the seed so
+/// that KV events can be mapped back to block hashes.
+pub(crate) fn cache_salt(request: &SequenceRequest, seed: HashSeed) -> Option<String> {
+    (request.hash_seed != seed).then(|| format!("{SALT_PREFIX}{:032x}", request.hash_seed.0))
 }
 
-const SALT: &str = "starling-";
+const SALT_PREFIX: &str = "starling-";
 
-/// The seed that a salt of ours names.
-pub(crate) fn seed_of(salt: &str) -> Option<HashSeed> {
-    let digits = salt.strip_prefix(SALT).filter(|digits| digits.len() == 32)?;
+/// Inverse of [`cache_salt`]. Returns `None` for salts set by other clients.
+pub(crate) fn seed_from_salt(salt: &str) -> Option<HashSeed> {
+    let digits = salt.strip_prefix(SALT_PREFIX).filter(|digits| digits.len() == 32)?;
     u128::from_str_radix(digits, 16).ok().map(HashSeed)
 }
 
-/// `tokens_min` counts the answer from its beginning, of which some may be in the prompt.
-pub(super) fn tokens_min(request: &SequenceRequest) -> u32 {
-    request.stop.tokens_min.saturating_sub(request.answered).min(request.stop.tokens_max)
+/// The minimum output length, less the output tokens that a resumed prompt already contains.
+pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
+    request.stop.min_tokens.saturating_sub(request.resumed_tokens).min(request.stop.max_tokens)
 }
 
-/// A seed that a server takes: 63 bits, none for a greedy answer, which draws nothing.
-pub(super) fn draw_seed(request: &SequenceRequest) -> Option<u64> {
-    // A continued answer must not draw again what its beginning drew.
-    let seed = request.sampling.seed.wrapping_add(u64::from(request.answered).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+/// Returns a 63-bit sampling seed, or `None` for greedy decoding.
+pub(super) fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
+    // A resumed request must not reuse the random numbers of its earlier output.
+    let seed = request.sampling.seed.wrapping_add(u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     (request.sampling.temperature > 0.0).then_some(seed & (u64::MAX >> 1))
 }
 
-/// A token id.
-pub(super) fn token(value: &Value) -> Result<TokenId, String> {
+pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, String> {
     let id = value.as_u64().and_then(|id| TokenId::try_from(id).ok());
-    id.ok_or_else(|| format!("{value} is no token id"))
+    id.ok_or_else(|| format!("invalid token id {value}"))
 }
 
-/// A list of token ids.
-pub(super) fn tokens(value: &Value) -> Result<Vec<TokenId>, String> {
-    let list = value.as_array().ok_or_else(|| "a list of token ids is missing".to_owned())?;
-    list.iter().map(token).collect()
+pub(super) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, String> {
+    let list = value.as_array().ok_or_else(|| "expected an array of token ids".to_owned())?;
+    list.iter().map(parse_token_id).collect()
 }
 
-pub(super) fn plain(ids: &[TokenId]) -> Vec<SampledToken> {
+pub(super) fn without_logprobs(ids: &[TokenId]) -> Vec<SampledToken> {
     ids.iter().map(|id| SampledToken { id: *id, logprob: None, top: Vec::new() }).collect()
 }
 
-/// A count.
-pub(super) fn count(value: &Value) -> Option<u32> {
+pub(super) fn parse_count(value: &Value) -> Option<u32> {
     value.as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// What a server says of a fault, however it wraps it; at most 300 characters.
-pub(crate) fn message(value: &Value) -> Option<String> {
+/// Extracts the message from any known error envelope, truncated to 300 characters.
+pub(crate) fn error_message(value: &Value) -> Option<String> {
     let error = &value["error"];
     let text = [&error["message"], error, &value["message"], &value["detail"]].into_iter().find_map(Value::as_str);
     let text = text.map(str::to_owned).or_else(|| value["detail"].is_array().then(|| value["detail"].to_string()));
     text.map(|text| text.chars().take(300).collect())
 }
 
-/// An event that says that the answer failed.
-pub(super) fn fault(value: &Value) -> Option<End> {
+/// Classifies an error event by status code. Returns `None` for other events.
+pub(super) fn parse_error_event(value: &Value) -> Option<StreamEnd> {
     let error = value.get("error").filter(|error| !error.is_null())?;
-    let said = message(value).unwrap_or_else(|| "the server failed".to_owned());
+    let reason = error_message(value).unwrap_or_else(|| "unknown server error".to_owned());
     let code = error["code"].as_u64().or_else(|| value["code"].as_u64());
-    Some(End::Fault(match code {
-        Some(400 | 413 | 422) => SequenceFault::Refused(said),
-        Some(429 | 503) => SequenceFault::Busy(said),
-        _ => SequenceFault::Gone(said),
+    Some(StreamEnd::Error(match code {
+        Some(400 | 413 | 422) => SequenceError::Rejected(reason),
+        Some(429 | 503) => SequenceError::Busy(reason),
+        _ => SequenceError::Unavailable(reason),
     }))
 }

@@ -3,21 +3,21 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// What the server speaks.
+/// The HTTP API of a remote engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dialect {
+pub enum EngineProtocol {
     /// vLLM: `/v1/completions` with token ids both ways.
     Vllm,
     /// SGLang: `/generate` with token ids both ways.
     Sglang,
-    /// llama.cpp's server: `/completion` with token ids both ways, but for characters that are written in several tokens.
+    /// llama.cpp: `/completion` with token IDs. Multi-token characters are retokenized locally.
     LlamaCpp,
-    /// Any server with `/v1/completions`: text both ways, so tokens are those of the model's own tokenizer.
+    /// Any OpenAI-compatible `/v1/completions` server. Exchanges text, which is tokenized locally.
     OpenAi,
 }
 
-impl Dialect {
-    /// The word for it, as in the settings.
+impl EngineProtocol {
+    /// The name used in settings and metric labels.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -30,22 +30,22 @@ impl Dialect {
 
     /// Whether such a server can publish its KV events.
     #[must_use]
-    pub const fn has_events(self) -> bool {
+    pub const fn supports_kv_events(self) -> bool {
         matches!(self, Self::Vllm | Self::Sglang)
     }
 }
 
-impl fmt::Display for Dialect {
+impl fmt::Display for EngineProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.label())
     }
 }
 
-impl FromStr for Dialect {
+impl FromStr for EngineProtocol {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let all = [Self::Vllm, Self::Sglang, Self::LlamaCpp, Self::OpenAi];
-        all.into_iter().find(|dialect| dialect.label() == text).ok_or_else(|| format!("{text:?} is no dialect"))
+        all.into_iter().find(|protocol| protocol.label() == text).ok_or_else(|| format!("unknown engine protocol {text:?}"))
     }
 }

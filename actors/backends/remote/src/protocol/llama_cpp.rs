@@ -1,128 +1,128 @@
-//! llama.cpp's server: `/completion` with a prompt of token ids, answers with `tokens`.
+//! llama.cpp protocol: `/completion` with token IDs.
 //!
-//! A character that is written in several tokens comes with the last of them alone; the others are found again by the model's own
-//! tokenizer. They are right when the model wrote the character as the tokenizer does, and always spell the same text. Those of a
-//! character that the budget cut off are lost. A token that ends an answer is kept back until the server says why it ended.
+//! For a multi-token character the server sends only the last token, so the text is retokenized
+//! locally. The text is preserved, but the IDs may differ from those sampled. A character truncated
+//! by the token limit is lost.
 
 use std::sync::Arc;
 
 use serde_json::Value;
 use serde_json::json;
 
-use super::types::Call;
-use super::types::Chunk;
-use super::types::End;
-use super::types::Reader;
-use super::types::Setting;
-use super::fields::count;
-use super::fields::draw_seed;
-use super::fields::fault;
-use super::fields::plain;
-use super::fields::token;
-use super::fields::tokens;
+use super::types::HttpRequest;
+use super::types::ResponseChunk;
+use super::types::StreamEnd;
+use super::types::ResponseParser;
+use super::types::RequestContext;
+use super::fields::parse_count;
+use super::fields::sampling_seed;
+use super::fields::parse_error_event;
+use super::fields::without_logprobs;
+use super::fields::parse_token_id;
+use super::fields::parse_token_ids;
 use starling_engine::SequenceRequest;
-use crate::tokenizer::Words;
+use crate::tokenizer::TextCodec;
 use starling_protocol::sampling::SampledToken;
 use starling_protocol::sampling::TokenLogprob;
 
-pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
+pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> HttpRequest {
     let (sampling, stop) = (&request.sampling, &request.stop);
     let bias: Vec<Value> = sampling.logit_bias.iter().map(|(id, bias)| json!([id, bias])).collect();
     let mut body = json!({
         "prompt": &*request.prompt,
-        "n_predict": stop.tokens_max,
+        "n_predict": stop.max_tokens,
         "ignore_eos": stop.ignore_eos,
         "temperature": sampling.temperature,
         "top_p": sampling.top_p,
         "top_k": sampling.top_k,
         "min_p": sampling.min_p,
         "repeat_penalty": sampling.repetition_penalty,
-        // All of it: newer servers take no word for that.
-        "repeat_last_n": request.prompt.len() + stop.tokens_max as usize,
+        // Cover the whole sequence explicitly, because newer servers reject the sentinel value.
+        "repeat_last_n": request.prompt.len() + stop.max_tokens as usize,
         "presence_penalty": sampling.presence_penalty,
         "frequency_penalty": sampling.frequency_penalty,
         "logit_bias": bias,
         "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
-        // llama.cpp cannot partition its cache, so prefix caching is disabled after the first salted prompt.
-        "cache_prompt": !setting.has_salted_prompts,
+        // llama.cpp cannot partition its cache, so prefix caching is disabled after the first
+        // salted prompt.
+        "cache_prompt": !context.has_salted_prompts,
         "stream": true,
         "return_tokens": true,
         "timings_per_token": true,
     });
-    if let Some(seed) = draw_seed(request) {
-        // 32 bits, of which the highest value means a seed by chance.
+    if let Some(seed) = sampling_seed(request) {
+        // Seeds are 32 bits, and `u32::MAX` requests a random seed.
         body["seed"] = json!((seed ^ (seed >> 32)) % u64::from(u32::MAX));
     }
     if let Some(top) = request.logprobs {
         body["n_probs"] = json!(top.max(1));
     }
-    Call { path: "/completion", body }
+    HttpRequest { path: "/completion", body }
 }
 
-/// Reads an answer.
-pub(super) struct Answer {
-    words: Arc<Words>,
+pub(super) struct LlamaCppParser {
+    codec: Arc<TextCodec>,
     logprobs: Option<u8>,
-    said: u32,
-    cached_told: bool,
-    /// A token that seems to end the answer.
-    held: Option<SampledToken>,
+    num_received: u32,
+    cached_reported: bool,
+    /// A possible EOS token, buffered until the next event shows whether generation stopped.
+    pending_eos: Option<SampledToken>,
 }
 
-impl Answer {
-    pub(super) fn new(words: Arc<Words>, logprobs: Option<u8>) -> Self {
-        Self { words, logprobs, said: 0, cached_told: false, held: None }
+impl LlamaCppParser {
+    pub(super) fn new(codec: Arc<TextCodec>, logprobs: Option<u8>) -> Self {
+        Self { codec, logprobs, num_received: 0, cached_reported: false, pending_eos: None }
     }
 
-    /// The tokens of an event; with those before them that did not come.
-    fn news(&mut self, data: &Value) -> Result<Vec<SampledToken>, String> {
-        let ids = tokens(&data["tokens"])?;
+    /// Returns an event's tokens, including any that the server omitted.
+    fn parse_new_tokens(&mut self, data: &Value) -> Result<Vec<SampledToken>, String> {
+        let ids = parse_token_ids(&data["tokens"])?;
         let text = data["content"].as_str().unwrap_or_default();
-        let Some(total) = count(&data["tokens_predicted"]) else {
+        let Some(total) = parse_count(&data["tokens_predicted"]) else {
             return Err("tokens_predicted is missing".to_owned());
         };
-        let lacking = total.saturating_sub(self.said) as usize;
-        self.said = total;
-        if ids.len() < lacking && !text.is_empty() {
-            return Ok(plain(&self.words.tokens(text)?));
+        let num_new = total.saturating_sub(self.num_received) as usize;
+        self.num_received = total;
+        if ids.len() < num_new && !text.is_empty() {
+            return Ok(without_logprobs(&self.codec.encode(text)?));
         }
-        let told = |at: usize| self.logprobs.and(data["completion_probabilities"].get(at));
-        ids.iter().enumerate().map(|(at, id)| sampled(*id, told(at), self.logprobs)).collect()
+        let probs = |index: usize| self.logprobs.and(data["completion_probabilities"].get(index));
+        ids.iter().enumerate().map(|(index, id)| parse_sampled_token(*id, probs(index), self.logprobs)).collect()
     }
 }
 
-fn sampled(id: u32, told: Option<&Value>, wanted: Option<u8>) -> Result<SampledToken, String> {
+fn parse_sampled_token(id: u32, probs: Option<&Value>, num_logprobs: Option<u8>) -> Result<SampledToken, String> {
     let logprob = |value: &Value| value["logprob"].as_f64().unwrap_or(f64::NEG_INFINITY) as f32;
-    let top = told.and_then(|told| told["top_logprobs"].as_array()).map(Vec::as_slice).unwrap_or_default();
-    let likely = |entry: &Value| token(&entry["id"]).map(|id| TokenLogprob { id, logprob: logprob(entry) });
-    let top = top.iter().take(wanted.unwrap_or(0).into()).map(likely).collect::<Result<_, _>>()?;
-    Ok(SampledToken { id, logprob: told.map(logprob), top })
+    let top = probs.and_then(|probs| probs["top_logprobs"].as_array()).map(Vec::as_slice).unwrap_or_default();
+    let parse_entry = |entry: &Value| parse_token_id(&entry["id"]).map(|id| TokenLogprob { id, logprob: logprob(entry) });
+    let top = top.iter().take(num_logprobs.unwrap_or(0).into()).map(parse_entry).collect::<Result<_, _>>()?;
+    Ok(SampledToken { id, logprob: probs.map(logprob), top })
 }
 
-impl Reader for Answer {
-    fn read(&mut self, data: &Value) -> Result<Chunk, String> {
-        if let Some(end) = fault(data) {
-            return Ok(Chunk { end: Some(end), ..Chunk::default() });
+impl ResponseParser for LlamaCppParser {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+        if let Some(end) = parse_error_event(data) {
+            return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
         }
-        let cached = count(&data["timings"]["cache_n"]).filter(|_| !std::mem::replace(&mut self.cached_told, true));
-        let mut tokens: Vec<SampledToken> = self.held.take().into_iter().collect();
+        let cached_tokens = parse_count(&data["timings"]["cache_n"]).filter(|_| !std::mem::replace(&mut self.cached_reported, true));
+        let mut tokens: Vec<SampledToken> = self.pending_eos.take().into_iter().collect();
         if data["stop"].as_bool() == Some(true) {
             let end = match data["stop_type"].as_str() {
-                Some("eos" | "word") => End::Stop { told: !tokens.is_empty() },
-                Some("limit") => End::Length,
-                other => return Err(format!("the answer ended with stop_type {other:?}")),
+                Some("eos" | "word") => StreamEnd::Stop { has_stop_token: !tokens.is_empty() },
+                Some("limit") => StreamEnd::Length,
+                other => return Err(format!("unexpected stop_type {other:?}")),
             };
-            return Ok(Chunk { tokens, cached, end: Some(end) });
+            return Ok(ResponseChunk { tokens, cached_tokens, end: Some(end) });
         }
-        let silent = data["content"].as_str().is_none_or(str::is_empty);
-        tokens.extend(self.news(data)?);
-        if silent || tokens.last().is_some_and(|last| self.words.eos.contains(&last.id)) {
-            self.held = tokens.pop();
+        let has_no_text = data["content"].as_str().is_none_or(str::is_empty);
+        tokens.extend(self.parse_new_tokens(data)?);
+        if has_no_text || tokens.last().is_some_and(|last| self.codec.eos_ids.contains(&last.id)) {
+            self.pending_eos = tokens.pop();
         }
-        Ok(Chunk { tokens, cached, end: None })
+        Ok(ResponseChunk { tokens, cached_tokens, end: None })
     }
 
-    fn close(&mut self) -> Chunk {
-        Chunk::default()
+    fn finish(&mut self) -> ResponseChunk {
+        ResponseChunk::default()
     }
 }

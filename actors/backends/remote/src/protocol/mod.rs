@@ -1,11 +1,11 @@
-//! What is said to a server and what it answers, for each kind of server. Pure.
+//! Builds HTTP requests and parses response streams for each server protocol.
 //!
-//! [`write()`] makes the one HTTP call of a sequence, a [`Reader`] reads the events of its answer. What a server cannot be given is
-//! named by [`unsupported`] and refused before anything is sent. Called by `engine` and `call`. Never: leaves out a wish silently.
+//! Parameters that a protocol cannot express are rejected before sending ([`unsupported_param`]).
 //!
-//! A continued answer is sent as a longer prompt with less budget. No server knows which part of a prompt was an answer, so what
-//! looks back over the answer begins anew there: presence and frequency penalties (llama.cpp's count the prompt, too), and the
-//! draws of a seed. A guide cannot go on in the middle: such an answer is not taken. Repetition penalties, greedy answers and answers without penalties go on exactly. `tokens_min` is lessened.
+//! A resumed request is sent as a longer prompt with reduced token limits. The server cannot
+//! distinguish earlier output from the prompt, so seeded sampling and the presence and frequency
+//! penalties restart (llama.cpp's penalties also count the prompt). Greedy decoding and the
+//! repetition penalty resume exactly. Structured output cannot be resumed.
 
 pub(crate) mod fields;
 pub(crate) mod types;
@@ -16,55 +16,55 @@ mod openai;
 mod sglang;
 mod vllm;
 
-use types::Call;
-use types::Reader;
-use types::Setting;
+use types::HttpRequest;
+use types::ResponseParser;
+use types::RequestContext;
 use std::sync::Arc;
 
 use serde_json::json;
 use starling_kv::hash::HashSeed;
 
-pub use kind::Dialect;
-use crate::tokenizer::Words;
+pub use kind::EngineProtocol;
+use crate::tokenizer::TextCodec;
 use starling_engine::SequenceRequest;
-use starling_protocol::sampling::Drawing;
+use starling_protocol::sampling::SamplingDefaults;
 
 
 
 
 
 
-/// Takes out what the model's makers ask for and this server has no field for: no client asked for it, and the server reads the
-/// same `generation_config.json`.
-pub(crate) fn leave_to_server(dialect: Dialect, request: &mut SequenceRequest, makers: Drawing) {
-    if dialect != Dialect::OpenAi {
+/// Clears sampling parameters that the protocol cannot express if they equal the model's defaults.
+/// The server reads the same `generation_config.json`.
+pub(crate) fn strip_model_defaults(protocol: EngineProtocol, request: &mut SequenceRequest, defaults: SamplingDefaults) {
+    if protocol != EngineProtocol::OpenAi {
         return;
     }
     let sampling = &mut request.sampling;
-    if makers.top_k == Some(sampling.top_k) {
+    if defaults.top_k == Some(sampling.top_k) {
         sampling.top_k = 0;
     }
-    if makers.min_p == Some(sampling.min_p) {
+    if defaults.min_p == Some(sampling.min_p) {
         sampling.min_p = 0.0;
     }
-    if makers.repetition_penalty == Some(sampling.repetition_penalty) {
+    if defaults.repetition_penalty == Some(sampling.repetition_penalty) {
         sampling.repetition_penalty = 1.0;
     }
 }
 
-/// The name of what a sequence asks for and this server cannot be given.
-pub(crate) fn unsupported(dialect: Dialect, request: &SequenceRequest, seed: HashSeed) -> Option<&'static str> {
+/// Returns the name of the first request parameter that the protocol cannot express.
+pub(crate) fn unsupported_param(protocol: EngineProtocol, request: &SequenceRequest, seed: HashSeed) -> Option<&'static str> {
     let (sampling, stop) = (&request.sampling, &request.stop);
     let salted = request.hash_seed != seed;
-    if request.guide.as_ref().is_some_and(|guide| structured_output::field(dialect, guide).is_none()) {
+    if request.structured_output.as_ref().is_some_and(|constraint| structured_output::request_field(protocol, constraint).is_none()) {
         return Some("guide");
     }
-    let asks: &[(bool, &'static str)] = match dialect {
-        Dialect::Vllm | Dialect::Sglang => &[],
-        Dialect::LlamaCpp => &[(stop.tokens_min > 0, "min_tokens")],
-        Dialect::OpenAi => &[
+    let params: &[(bool, &'static str)] = match protocol {
+        EngineProtocol::Vllm | EngineProtocol::Sglang => &[],
+        EngineProtocol::LlamaCpp => &[(stop.min_tokens > 0, "min_tokens")],
+        EngineProtocol::OpenAi => &[
             (salted, "cache_salt"),
-            (stop.tokens_min > 0, "min_tokens"),
+            (stop.min_tokens > 0, "min_tokens"),
             (stop.ignore_eos, "ignore_eos"),
             (!stop.token_ids.is_empty(), "stop_token_ids"),
             (!sampling.logit_bias.is_empty(), "logit_bias"),
@@ -74,46 +74,45 @@ pub(crate) fn unsupported(dialect: Dialect, request: &SequenceRequest, seed: Has
             (request.logprobs.is_some(), "logprobs"),
         ],
     };
-    asks.iter().find(|(asked, _)| *asked).map(|(_, name)| *name)
+    params.iter().find(|(is_set, _)| *is_set).map(|(_, name)| *name)
 }
 
-/// The call of a sequence.
+/// Builds the completion request for a sequence.
 ///
 /// # Errors
-/// The prompt cannot be written as text, where it must be.
-pub(crate) fn write(dialect: Dialect, request: &SequenceRequest, setting: &Setting<'_>) -> Result<Call, String> {
-    let mut call = match dialect {
-        Dialect::Vllm => vllm::write(request, setting),
-        Dialect::Sglang => sglang::write(request, setting),
-        Dialect::LlamaCpp => llama_cpp::write(request, setting),
-        Dialect::OpenAi => openai::write(request, setting)?,
+/// Fails if a text-only protocol is used and the prompt cannot be detokenized.
+pub(crate) fn build_request(protocol: EngineProtocol, request: &SequenceRequest, context: &RequestContext<'_>) -> Result<HttpRequest, String> {
+    let mut http_request = match protocol {
+        EngineProtocol::Vllm => vllm::build_request(request, context),
+        EngineProtocol::Sglang => sglang::build_request(request, context),
+        EngineProtocol::LlamaCpp => llama_cpp::build_request(request, context),
+        EngineProtocol::OpenAi => openai::build_request(request, context)?,
     };
-    if let Some((field, value)) = request.guide.as_ref().and_then(|guide| structured_output::field(dialect, guide)) {
-        let wishes = if dialect == Dialect::Sglang { &mut call.body["sampling_params"] } else { &mut call.body };
-        wishes[field] = value;
+    if let Some((field, value)) = request.structured_output.as_ref().and_then(|constraint| structured_output::request_field(protocol, constraint)) {
+        let params = if protocol == EngineProtocol::Sglang { &mut http_request.body["sampling_params"] } else { &mut http_request.body };
+        params[field] = value;
     }
-    Ok(call)
+    Ok(http_request)
 }
 
-/// What reads the answer to it.
-pub(crate) fn reader(dialect: Dialect, request: &SequenceRequest, words: &Arc<Words>) -> Box<dyn Reader> {
-    match dialect {
-        Dialect::Vllm => Box::new(vllm::Answer::default()),
-        Dialect::Sglang => Box::new(sglang::Answer::new(request.logprobs)),
-        Dialect::LlamaCpp => Box::new(llama_cpp::Answer::new(words.clone(), request.logprobs)),
-        Dialect::OpenAi => Box::new(openai::Answer::new(words.clone())),
+pub(crate) fn response_parser(protocol: EngineProtocol, request: &SequenceRequest, codec: &Arc<TextCodec>) -> Box<dyn ResponseParser> {
+    match protocol {
+        EngineProtocol::Vllm => Box::new(vllm::VllmParser::default()),
+        EngineProtocol::Sglang => Box::new(sglang::SglangParser::new(request.logprobs)),
+        EngineProtocol::LlamaCpp => Box::new(llama_cpp::LlamaCppParser::new(codec.clone(), request.logprobs)),
+        EngineProtocol::OpenAi => Box::new(openai::OpenAiParser::new(codec.clone())),
     }
 }
 
-/// Where a server says how it cuts text into tokens, and with which body; `None` for one that does not.
-pub(crate) fn tokenize(dialect: Dialect, model: Option<&str>, text: &str) -> Option<Call> {
-    let body = match dialect {
-        Dialect::Vllm => json!({"model": model, "prompt": text, "add_special_tokens": false}),
-        Dialect::Sglang => json!({"prompt": text, "add_special_tokens": false}),
-        Dialect::LlamaCpp => json!({"content": text, "add_special": false}),
-        Dialect::OpenAi => return None,
+/// Builds a `/tokenize` request, or returns `None` if the protocol has no such endpoint.
+pub(crate) fn tokenize_request(protocol: EngineProtocol, model: Option<&str>, text: &str) -> Option<HttpRequest> {
+    let body = match protocol {
+        EngineProtocol::Vllm => json!({"model": model, "prompt": text, "add_special_tokens": false}),
+        EngineProtocol::Sglang => json!({"prompt": text, "add_special_tokens": false}),
+        EngineProtocol::LlamaCpp => json!({"content": text, "add_special": false}),
+        EngineProtocol::OpenAi => return None,
     };
-    Some(Call { path: "/tokenize", body })
+    Some(HttpRequest { path: "/tokenize", body })
 }
 
 

@@ -1,76 +1,75 @@
-//! Any server with `/v1/completions` that gives text alone.
+//! Text-only protocol for any OpenAI-compatible `/v1/completions` server.
 //!
-//! The prompt goes out as its text, and the tokens of the answer are those that the model's own tokenizer makes of each piece of
-//! text. So the text is right, while tokens and their number may differ from the server's, a special token in the prompt is one
-//! only if the server reads it as one, and budgets are counted by the server. The token that ended the answer never comes.
+//! The prompt is detokenized and each response chunk is retokenized locally. The text is exact, but
+//! token IDs and counts may differ from the server's. Special tokens in the prompt survive only if
+//! the server parses them, and the server never sends the EOS token.
 
 use std::sync::Arc;
 
 use serde_json::Value;
 use serde_json::json;
 
-use super::types::Call;
-use super::types::Chunk;
-use super::types::End;
-use super::types::Reader;
-use super::types::Setting;
-use super::fields::count;
-use super::fields::draw_seed;
-use super::fields::fault;
-use super::fields::plain;
+use super::types::HttpRequest;
+use super::types::ResponseChunk;
+use super::types::StreamEnd;
+use super::types::ResponseParser;
+use super::types::RequestContext;
+use super::fields::parse_count;
+use super::fields::sampling_seed;
+use super::fields::parse_error_event;
+use super::fields::without_logprobs;
 use starling_engine::SequenceRequest;
-use crate::tokenizer::Words;
+use crate::tokenizer::TextCodec;
 
-pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Result<Call, String> {
+pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> Result<HttpRequest, String> {
     let (sampling, stop) = (&request.sampling, &request.stop);
     let mut body = json!({
-        "prompt": setting.words.text(&request.prompt)?,
-        "max_tokens": stop.tokens_max,
+        "prompt": context.codec.decode(&request.prompt)?,
+        "max_tokens": stop.max_tokens,
         "temperature": sampling.temperature,
         "top_p": sampling.top_p,
         "presence_penalty": sampling.presence_penalty,
         "frequency_penalty": sampling.frequency_penalty,
         "stream": true,
     });
-    if let Some(model) = setting.model {
+    if let Some(model) = context.model {
         body["model"] = json!(model);
     }
-    if let Some(seed) = draw_seed(request) {
+    if let Some(seed) = sampling_seed(request) {
         body["seed"] = json!(seed);
     }
-    Ok(Call { path: "/v1/completions", body })
+    Ok(HttpRequest { path: "/v1/completions", body })
 }
 
-/// Reads an answer.
-pub(super) struct Answer {
-    words: Arc<Words>,
+pub(super) struct OpenAiParser {
+    codec: Arc<TextCodec>,
 }
 
-impl Answer {
-    pub(super) fn new(words: Arc<Words>) -> Self {
-        Self { words }
+impl OpenAiParser {
+    pub(super) fn new(codec: Arc<TextCodec>) -> Self {
+        Self { codec }
     }
 }
 
-impl Reader for Answer {
-    fn read(&mut self, data: &Value) -> Result<Chunk, String> {
-        if let Some(end) = fault(data) {
-            return Ok(Chunk { end: Some(end), ..Chunk::default() });
+impl ResponseParser for OpenAiParser {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+        if let Some(end) = parse_error_event(data) {
+            return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
         }
-        let cached = count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]);
-        let Some(choice) = data["choices"].get(0) else { return Ok(Chunk { cached, ..Chunk::default() }) };
+        let cached_tokens = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]);
+        let Some(choice) = data["choices"].get(0) else { return Ok(ResponseChunk { cached_tokens, ..ResponseChunk::default() }) };
         let text = choice["text"].as_str().unwrap_or_default();
-        let tokens = if text.is_empty() { Vec::new() } else { plain(&self.words.tokens(text)?) };
+        let tokens = if text.is_empty() { Vec::new() } else { without_logprobs(&self.codec.encode(text)?) };
         let end = match choice["finish_reason"].as_str() {
             None | Some("") => None,
-            Some("stop") => Some(End::Stop { told: false }),
-            Some("length") => Some(End::Length),
-            Some(other) => return Err(format!("the answer ended with finish_reason {other:?}")),
+            Some("stop") => Some(StreamEnd::Stop { has_stop_token: false }),
+            Some("length") => Some(StreamEnd::Length),
+            Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
         };
-        Ok(Chunk { tokens, cached, end })
+        Ok(ResponseChunk { tokens, cached_tokens, end })
     }
 
-    fn close(&mut self) -> Chunk {
-        Chunk::default()
+    fn finish(&mut self) -> ResponseChunk {
+        ResponseChunk::default()
     }
 }

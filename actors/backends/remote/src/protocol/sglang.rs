@@ -1,35 +1,36 @@
-//! SGLang: `/generate` with `input_ids`, answers with `output_ids`.
+//! SGLang protocol: `/generate` with `input_ids` and `output_ids`.
 //!
-//! Servers repeat the whole answer in each event, or give what is new (`--incremental-streaming-output`); the count of all tokens
-//! tells which. A priority is not sent: servers that do not schedule by it refuse it.
+//! Events are cumulative, or incremental with `--incremental-streaming-output`. The total token
+//! count identifies the new tokens in both modes. Priority is not sent because servers without
+//! priority scheduling reject it.
 
 use serde_json::Map;
 use serde_json::Value;
 use serde_json::json;
 use starling_ids::TokenId;
 
-use super::types::Call;
-use super::types::Chunk;
-use super::types::End;
-use super::types::Reader;
-use super::types::Setting;
-use super::fields::count;
-use super::fields::draw_seed;
-use super::fields::fault;
-use super::fields::salt;
-use super::fields::token;
-use super::fields::tokens;
-use super::fields::tokens_min;
-use starling_engine::SequenceFault;
+use super::types::HttpRequest;
+use super::types::ResponseChunk;
+use super::types::StreamEnd;
+use super::types::ResponseParser;
+use super::types::RequestContext;
+use super::fields::parse_count;
+use super::fields::sampling_seed;
+use super::fields::parse_error_event;
+use super::fields::cache_salt;
+use super::fields::parse_token_id;
+use super::fields::parse_token_ids;
+use super::fields::remaining_min_tokens;
+use starling_engine::SequenceError;
 use starling_engine::SequenceRequest;
 use starling_protocol::sampling::SampledToken;
 use starling_protocol::sampling::TokenLogprob;
 
-pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
+pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> HttpRequest {
     let (sampling, stop) = (&request.sampling, &request.stop);
-    let mut wishes = json!({
-        "max_new_tokens": stop.tokens_max,
-        "min_new_tokens": tokens_min(request),
+    let mut params = json!({
+        "max_new_tokens": stop.max_tokens,
+        "min_new_tokens": remaining_min_tokens(request),
         "ignore_eos": stop.ignore_eos,
         "temperature": sampling.temperature,
         "top_p": sampling.top_p,
@@ -40,122 +41,122 @@ pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
         "frequency_penalty": sampling.frequency_penalty,
         "skip_special_tokens": false,
     });
-    let mut more = Map::new();
+    let mut optional = Map::new();
     if !stop.token_ids.is_empty() {
-        more.insert("stop_token_ids".to_owned(), json!(&stop.token_ids));
+        optional.insert("stop_token_ids".to_owned(), json!(&stop.token_ids));
     }
-    if let Some(seed) = draw_seed(request) {
-        more.insert("sampling_seed".to_owned(), json!(seed));
+    if let Some(seed) = sampling_seed(request) {
+        optional.insert("sampling_seed".to_owned(), json!(seed));
     }
     if !sampling.logit_bias.is_empty() {
         let bias = sampling.logit_bias.iter().map(|(id, bias)| (id.to_string(), json!(bias)));
-        more.insert("logit_bias".to_owned(), bias.collect::<Map<_, _>>().into());
+        optional.insert("logit_bias".to_owned(), bias.collect::<Map<_, _>>().into());
     }
-    if let Some(wishes) = wishes.as_object_mut() {
-        wishes.extend(more);
+    if let Some(params) = params.as_object_mut() {
+        params.extend(optional);
     }
-    let mut body = json!({"input_ids": &*request.prompt, "sampling_params": wishes, "stream": true});
+    let mut body = json!({"input_ids": &*request.prompt, "sampling_params": params, "stream": true});
     if let Some(top) = request.logprobs {
         body["return_logprob"] = json!(true);
         body["logprob_start_len"] = json!(-1);
         body["top_logprobs_num"] = json!(top);
     }
-    if let Some(salt) = salt(request, setting.seed) {
-        // KV events carry only `cache_salt`, while older releases partition the cache only by `extra_key`.
+    if let Some(salt) = cache_salt(request, context.seed) {
+        // KV events carry only `cache_salt`, while older releases partition the cache only by
+        // `extra_key`.
         body["cache_salt"] = json!(salt);
         body["extra_key"] = json!(salt);
     }
-    Call { path: "/generate", body }
+    HttpRequest { path: "/generate", body }
 }
 
-/// Reads an answer.
 #[derive(Debug)]
-pub(super) struct Answer {
-    said: usize,
-    cached_told: bool,
+pub(super) struct SglangParser {
+    num_received: usize,
+    cached_reported: bool,
     logprobs: Option<u8>,
 }
 
-impl Answer {
+impl SglangParser {
     pub(super) fn new(logprobs: Option<u8>) -> Self {
-        Self { said: 0, cached_told: false, logprobs }
+        Self { num_received: 0, cached_reported: false, logprobs }
     }
 
-    /// What is new, with its probabilities: the last tokens of the list, whether it is all of the answer or what is new.
-    fn news(&mut self, data: &Value, total: usize) -> Result<Vec<SampledToken>, String> {
+    /// Returns the new tokens and their logprobs, which are the tail of each list.
+    fn parse_new_tokens(&mut self, data: &Value, total: usize) -> Result<Vec<SampledToken>, String> {
         let ids =
-            tokens(&data["output_ids"]).map_err(|_| "output_ids are missing; a newer SGLang is needed".to_owned())?;
-        let new = total.checked_sub(self.said).filter(|new| *new <= ids.len());
-        let new = new.ok_or_else(|| {
-            let (said, here) = (self.said, ids.len());
-            format!("completion_tokens is {total} and {here} output_ids came, after {said} tokens")
+            parse_token_ids(&data["output_ids"]).map_err(|_| "response has no output_ids; upgrade SGLang".to_owned())?;
+        let num_new = total.checked_sub(self.num_received).filter(|num_new| *num_new <= ids.len());
+        let num_new = num_new.ok_or_else(|| {
+            let (num_received, num_ids) = (self.num_received, ids.len());
+            format!("completion_tokens is {total}, but received {num_ids} output_ids after {num_received} tokens")
         })?;
-        self.said = total;
+        self.num_received = total;
         let meta = &data["meta_info"];
-        let last = |list: &Value| -> Vec<Value> {
+        let tail = |list: &Value| -> Vec<Value> {
             let list = list.as_array().map(Vec::as_slice).unwrap_or_default();
-            list[list.len().saturating_sub(new)..].to_vec()
+            list[list.len().saturating_sub(num_new)..].to_vec()
         };
-        let (own, top) = (last(&meta["output_token_logprobs"]), last(&meta["output_top_logprobs"]));
-        let news = ids[ids.len() - new..].iter().enumerate();
-        news.map(|(at, id)| self.sampled(*id, own.get(at), top.get(at))).collect()
+        let (chosen, top) = (tail(&meta["output_token_logprobs"]), tail(&meta["output_top_logprobs"]));
+        let new_ids = ids[ids.len() - num_new..].iter().enumerate();
+        new_ids.map(|(index, id)| self.parse_sampled_token(*id, chosen.get(index), top.get(index))).collect()
     }
 
-    fn sampled(&self, id: TokenId, own: Option<&Value>, top: Option<&Value>) -> Result<SampledToken, String> {
+    fn parse_sampled_token(&self, id: TokenId, chosen: Option<&Value>, top: Option<&Value>) -> Result<SampledToken, String> {
         if self.logprobs.is_none() {
             return Ok(SampledToken { id, logprob: None, top: Vec::new() });
         }
         let top = top.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        let top = top.iter().map(likely).collect::<Result<_, _>>()?;
-        Ok(SampledToken { id, logprob: own.map(likely).transpose()?.map(|own| own.logprob), top })
+        let top = top.iter().map(parse_logprob).collect::<Result<_, _>>()?;
+        Ok(SampledToken { id, logprob: chosen.map(parse_logprob).transpose()?.map(|chosen| chosen.logprob), top })
     }
 }
 
-impl Reader for Answer {
-    fn read(&mut self, data: &Value) -> Result<Chunk, String> {
-        if let Some(end) = fault(data) {
-            return Ok(Chunk { end: Some(end), ..Chunk::default() });
+impl ResponseParser for SglangParser {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+        if let Some(end) = parse_error_event(data) {
+            return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
         }
         let (meta, reason) = (&data["meta_info"], &data["meta_info"]["finish_reason"]);
         if reason["type"] == "abort" {
-            return Ok(Chunk { end: Some(aborted(reason)), ..Chunk::default() });
+            return Ok(ResponseChunk { end: Some(parse_abort(reason)), ..ResponseChunk::default() });
         }
-        let total = count(&meta["completion_tokens"]).ok_or_else(|| "completion_tokens is missing".to_owned())?;
-        let mut tokens = self.news(data, total as usize)?;
-        let cached = count(&meta["cached_tokens"]).filter(|_| !std::mem::replace(&mut self.cached_told, true));
+        let total = parse_count(&meta["completion_tokens"]).ok_or_else(|| "completion_tokens is missing".to_owned())?;
+        let mut tokens = self.parse_new_tokens(data, total as usize)?;
+        let cached_tokens = parse_count(&meta["cached_tokens"]).filter(|_| !std::mem::replace(&mut self.cached_reported, true));
         let end = match reason["type"].as_str() {
             None => None,
-            Some("length") => Some(End::Length),
+            Some("length") => Some(StreamEnd::Length),
             Some("stop") => {
-                // Some servers leave the token out that ended the answer.
-                if let Ok(matched) = token(&reason["matched"])
+                // Some servers omit the matched stop token.
+                if let Ok(matched) = parse_token_id(&reason["matched"])
                     && tokens.last().is_none_or(|last| last.id != matched)
                 {
                     tokens.push(SampledToken { id: matched, logprob: None, top: Vec::new() });
                 }
-                Some(End::Stop { told: !tokens.is_empty() })
+                Some(StreamEnd::Stop { has_stop_token: !tokens.is_empty() })
             }
-            Some(other) => return Err(format!("the answer ended with finish_reason {other:?}")),
+            Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
         };
-        Ok(Chunk { tokens, cached, end })
+        Ok(ResponseChunk { tokens, cached_tokens, end })
     }
 
-    fn close(&mut self) -> Chunk {
-        Chunk::default()
+    fn finish(&mut self) -> ResponseChunk {
+        ResponseChunk::default()
     }
 }
 
-fn aborted(reason: &Value) -> End {
-    let said: String = reason["message"].as_str().unwrap_or("the server gave up").chars().take(300).collect();
-    End::Fault(match reason["status_code"].as_u64() {
-        Some(400) => SequenceFault::Refused(said),
-        Some(429 | 503) => SequenceFault::Busy(said),
-        _ => SequenceFault::Gone(said),
+fn parse_abort(reason: &Value) -> StreamEnd {
+    let message: String = reason["message"].as_str().unwrap_or("the server aborted the request").chars().take(300).collect();
+    StreamEnd::Error(match reason["status_code"].as_u64() {
+        Some(400) => SequenceError::Rejected(message),
+        Some(429 | 503) => SequenceError::Busy(message),
+        _ => SequenceError::Unavailable(message),
     })
 }
 
-/// `[logarithm, id, text]`.
-fn likely(entry: &Value) -> Result<TokenLogprob, String> {
+/// Parses a `[logprob, token_id, text]` entry.
+fn parse_logprob(entry: &Value) -> Result<TokenLogprob, String> {
     let logprob = entry[0].as_f64().unwrap_or(f64::NEG_INFINITY) as f32;
-    Ok(TokenLogprob { id: token(&entry[1])?, logprob })
+    Ok(TokenLogprob { id: parse_token_id(&entry[1])?, logprob })
 }

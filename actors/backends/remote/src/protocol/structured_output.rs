@@ -1,82 +1,82 @@
-//! A guide in the words of a server: which field takes it, and how it is written there. Pure.
+//! Maps structured output constraints to each protocol's request fields.
 //!
-//! Each server follows it with a library of its own, so white space and the notation of expressions and grammars are the server's.
-//! vLLM reads `structured_outputs` from 0.11 on; an older one ignores it.
+//! Whitespace handling and regex and grammar syntax depend on the server's grammar backend. vLLM
+//! before 0.11 ignores `structured_outputs`.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 use serde_json::json;
 
-use super::Dialect;
-use starling_protocol::structured_output::Guide;
+use super::EngineProtocol;
+use starling_protocol::structured_output::StructuredOutput;
 
-/// The field and its value; `None` when this server has none for such a guide.
-pub(super) fn field(dialect: Dialect, guide: &Guide) -> Option<(&'static str, Value)> {
-    match dialect {
-        Dialect::Vllm => Some(("structured_outputs", vllm(guide)?)),
-        Dialect::Sglang => Some(match guide {
-            // Its schemas are texts.
-            Guide::Schema(text) => ("json_schema", json!(text)),
-            Guide::Object => ("json_schema", json!(ANY_OBJECT)),
-            Guide::Regex(expression) => ("regex", json!(expression)),
-            Guide::Choice(texts) => ("regex", json!(format!("({})", joined(texts, "|", literal)))),
-            Guide::Grammar(_) => return None,
+/// Returns the field name and value, or `None` if the protocol does not support the constraint.
+pub(super) fn request_field(protocol: EngineProtocol, constraint: &StructuredOutput) -> Option<(&'static str, Value)> {
+    match protocol {
+        EngineProtocol::Vllm => Some(("structured_outputs", vllm_value(constraint)?)),
+        EngineProtocol::Sglang => Some(match constraint {
+            // SGLang takes the schema as a string.
+            StructuredOutput::Schema(text) => ("json_schema", json!(text)),
+            StructuredOutput::Object => ("json_schema", json!(ANY_OBJECT)),
+            StructuredOutput::Regex(expression) => ("regex", json!(expression)),
+            StructuredOutput::Choice(choices) => ("regex", json!(format!("({})", join_escaped(choices, "|", escape_regex)))),
+            StructuredOutput::Grammar(_) => return None,
         }),
-        Dialect::LlamaCpp => Some(match guide {
-            Guide::Schema(text) => ("json_schema", serde_json::from_str(text).ok()?),
-            Guide::Object => ("json_schema", serde_json::from_str(ANY_OBJECT).ok()?),
-            Guide::Choice(texts) => ("grammar", json!(format!("root ::= {}", joined(texts, " | ", quoted)))),
-            Guide::Regex(_) | Guide::Grammar(_) => return None,
+        EngineProtocol::LlamaCpp => Some(match constraint {
+            StructuredOutput::Schema(text) => ("json_schema", serde_json::from_str(text).ok()?),
+            StructuredOutput::Object => ("json_schema", serde_json::from_str(ANY_OBJECT).ok()?),
+            StructuredOutput::Choice(choices) => ("grammar", json!(format!("root ::= {}", join_escaped(choices, " | ", quote_gbnf)))),
+            StructuredOutput::Regex(_) | StructuredOutput::Grammar(_) => return None,
         }),
-        Dialect::OpenAi => None,
+        EngineProtocol::OpenAi => None,
     }
 }
 
 const ANY_OBJECT: &str = r#"{"type":"object"}"#;
 
-fn vllm(guide: &Guide) -> Option<Value> {
-    Some(match guide {
-        Guide::Schema(text) => json!({"json": serde_json::from_str::<Value>(text).ok()?}),
-        Guide::Object => json!({"json_object": true}),
-        Guide::Regex(expression) => json!({"regex": expression}),
-        Guide::Choice(texts) => json!({"choice": texts}),
-        Guide::Grammar(text) => json!({"grammar": text}),
+fn vllm_value(constraint: &StructuredOutput) -> Option<Value> {
+    Some(match constraint {
+        StructuredOutput::Schema(text) => json!({"json": serde_json::from_str::<Value>(text).ok()?}),
+        StructuredOutput::Object => json!({"json_object": true}),
+        StructuredOutput::Regex(expression) => json!({"regex": expression}),
+        StructuredOutput::Choice(choices) => json!({"choice": choices}),
+        StructuredOutput::Grammar(text) => json!({"grammar": text}),
     })
 }
 
-fn joined(texts: &[String], between: &str, write: fn(&str) -> String) -> String {
-    texts.iter().map(|text| write(text)).collect::<Vec<_>>().join(between)
+fn join_escaped(choices: &[String], separator: &str, escape: fn(&str) -> String) -> String {
+    choices.iter().map(|text| escape(text)).collect::<Vec<_>>().join(separator)
 }
 
-/// An expression that matches this text alone, in any notation.
-fn literal(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut written, letter| {
-        match letter {
-            '\n' => written.push_str("\\n"),
-            '\r' => written.push_str("\\r"),
-            '\t' => written.push_str("\\t"),
+/// Escapes `text` in a way that is portable across regex engines.
+fn escape_regex(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut escaped, ch| {
+        match ch {
+            '\n' => escaped.push_str("\\n"),
+            '\r' => escaped.push_str("\\r"),
+            '\t' => escaped.push_str("\\t"),
             _ => {
-                if r"\.^$*+?()[]{}|".contains(letter) {
-                    written.push('\\');
+                if r"\.^$*+?()[]{}|".contains(ch) {
+                    escaped.push('\\');
                 }
-                written.push(letter);
+                escaped.push(ch);
             }
         }
-        written
+        escaped
     })
 }
 
-/// A text in llama.cpp's grammars.
-fn quoted(text: &str) -> String {
-    let mut written = "\"".to_owned();
-    for letter in text.chars() {
-        match letter {
-            '"' | '\\' => written.extend(['\\', letter]),
+/// Quotes `text` as a literal in llama.cpp's GBNF.
+fn quote_gbnf(text: &str) -> String {
+    let mut escaped = "\"".to_owned();
+    for ch in text.chars() {
+        match ch {
+            '"' | '\\' => escaped.extend(['\\', ch]),
             // Writing to a string cannot fail.
-            _ if letter.is_control() => write!(written, "\\U{:08X}", u32::from(letter)).unwrap_or_default(),
-            _ => written.push(letter),
+            _ if ch.is_control() => write!(escaped, "\\U{:08X}", u32::from(ch)).unwrap_or_default(),
+            _ => escaped.push(ch),
         }
     }
-    written + "\""
+    escaped + "\""
 }

@@ -1,11 +1,11 @@
-//! What is sent, and what is made of documented answers; the servers' own formats, event by event.
+//! Tests request encoding and response parsing against each server's documented format.
 
-use super::types::Chunk;
-use super::types::End;
-use super::fields::message;
-use super::fields::seed_of;
-use super::fields::salt;
-use starling_engine::SequenceFault;
+use super::types::ResponseChunk;
+use super::types::StreamEnd;
+use super::fields::error_message;
+use super::fields::seed_from_salt;
+use super::fields::cache_salt;
+use starling_engine::SequenceError;
 use starling_ids::TokenId;
 use std::sync::Arc;
 
@@ -21,25 +21,25 @@ use crate::tests::simulated;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 use starling_protocol::sampling::TokenLogprob;
-use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::StructuredOutput;
 
 const SEED: HashSeed = HashSeed(5);
 
-fn words() -> Arc<Words> {
-    Arc::new(Words::new(simulated().bundle(), &[257], 258).expect("a tokenizer"))
+fn codec() -> Arc<TextCodec> {
+    Arc::new(TextCodec::new(simulated().bundle(), &[257], 258).expect("a tokenizer"))
 }
 
-fn body(dialect: Dialect, request: &SequenceRequest) -> Value {
-    let words = words();
-    let setting = Setting { model: Some("theirs"), words: &words, seed: SEED, has_salted_prompts: false };
-    write(dialect, request, &setting).expect("can be said").body
+fn body(protocol: EngineProtocol, request: &SequenceRequest) -> Value {
+    let codec = codec();
+    let context = RequestContext { model: Some("server-model"), codec: &codec, seed: SEED, has_salted_prompts: false };
+    build_request(protocol, request, &context).expect("request is encodable").body
 }
 
-fn ids(chunk: &Chunk) -> Vec<TokenId> {
+fn ids(chunk: &ResponseChunk) -> Vec<TokenId> {
     chunk.tokens.iter().map(|token| token.id).collect()
 }
 
-fn wish() -> SequenceRequest {
+fn full_request() -> SequenceRequest {
     let sampling = SamplingParams {
         temperature: 0.5,
         top_p: 0.25,
@@ -51,18 +51,18 @@ fn wish() -> SequenceRequest {
         frequency_penalty: -0.5,
         logit_bias: vec![(9, -2.0)],
     };
-    let stop = StopParams { tokens_max: 20, tokens_min: 6, token_ids: vec![11], ignore_eos: true };
-    SequenceRequest { sampling, stop, answered: 2, hash_seed: HashSeed(6), logprobs: Some(2), ..request(1, &[3, 4, 5]) }
+    let stop = StopParams { max_tokens: 20, min_tokens: 6, token_ids: vec![11], ignore_eos: true };
+    SequenceRequest { sampling, stop, resumed_tokens: 2, hash_seed: HashSeed(6), logprobs: Some(2), ..request(1, &[3, 4, 5]) }
 }
 
 #[test]
-fn vllm_is_told_every_wish() {
-    let body = body(Dialect::Vllm, &wish());
+fn vllm_request_includes_all_params() {
+    let body = body(EngineProtocol::Vllm, &full_request());
     for (key, value) in [
         ("prompt", json!([3, 4, 5])),
-        ("model", json!("theirs")),
+        ("model", json!("server-model")),
         ("max_tokens", json!(20)),
-        // Two of them are in the prompt.
+        // Two output tokens are already in the prompt.
         ("min_tokens", json!(4)),
         ("stop_token_ids", json!([11])),
         ("ignore_eos", json!(true)),
@@ -83,176 +83,177 @@ fn vllm_is_told_every_wish() {
         assert_eq!(body[key], value, "{key}");
     }
     assert!(body["seed"].as_u64().is_some_and(|seed| i64::try_from(seed).is_ok()));
-    let plain = self::body(Dialect::Vllm, &request(1, &[3]));
-    assert!(["seed", "logprobs", "logit_bias", "cache_salt", "priority"].iter().all(|key| plain[key].is_null()));
+    let minimal = self::body(EngineProtocol::Vllm, &request(1, &[3]));
+    assert!(["seed", "logprobs", "logit_bias", "cache_salt", "priority"].iter().all(|key| minimal[key].is_null()));
 }
 
 #[test]
-fn sglang_is_told_every_wish() {
-    let body = body(Dialect::Sglang, &wish());
-    let wishes = &body["sampling_params"];
+fn sglang_request_includes_all_params() {
+    let body = body(EngineProtocol::Sglang, &full_request());
+    let params = &body["sampling_params"];
     assert_eq!((&body["input_ids"], &body["stream"]), (&json!([3, 4, 5]), &json!(true)));
-    assert_eq!((&wishes["max_new_tokens"], &wishes["min_new_tokens"]), (&json!(20), &json!(4)));
-    assert_eq!((&wishes["stop_token_ids"], &wishes["logit_bias"]), (&json!([11]), &json!({"9": -2.0})));
+    assert_eq!((&params["max_new_tokens"], &params["min_new_tokens"]), (&json!(20), &json!(4)));
+    assert_eq!((&params["stop_token_ids"], &params["logit_bias"]), (&json!([11]), &json!({"9": -2.0})));
     assert_eq!((&body["top_logprobs_num"], &body["return_logprob"]), (&json!(2), &json!(true)));
     assert_eq!(body["extra_key"], "starling-00000000000000000000000000000006");
     assert_eq!(body["cache_salt"], body["extra_key"], "KV events carry only cache_salt");
-    let plain = self::body(Dialect::Sglang, &request(1, &[3]));
-    assert_eq!(plain["sampling_params"]["top_k"], -1);
-    assert!(plain["extra_key"].is_null() && plain["return_logprob"].is_null());
+    let minimal = self::body(EngineProtocol::Sglang, &request(1, &[3]));
+    assert_eq!(minimal["sampling_params"]["top_k"], -1);
+    assert!(minimal["extra_key"].is_null() && minimal["return_logprob"].is_null());
 }
 
 #[test]
-fn llama_cpp_and_text_servers_are_told_what_they_can_hear() {
-    let wish = wish();
-    let told = body(Dialect::LlamaCpp, &wish);
-    assert_eq!((&told["n_predict"], &told["repeat_penalty"]), (&json!(20), &json!(1.5)));
-    assert_eq!((&told["logit_bias"], &told["repeat_last_n"]), (&json!([[9, -2.0]]), &json!(23)));
-    assert!(told["seed"].as_u64().is_some_and(|seed| seed < u64::from(u32::MAX)));
-    assert_eq!(unsupported(Dialect::Vllm, &wish, SEED), None);
-    assert_eq!(unsupported(Dialect::Sglang, &wish, SEED), None);
-    assert_eq!(unsupported(Dialect::OpenAi, &wish, SEED), Some("cache_salt"));
-    let unsalted = SequenceRequest { hash_seed: SEED, ..wish };
-    assert_eq!(unsupported(Dialect::LlamaCpp, &unsalted, SEED), Some("min_tokens"));
+fn llama_cpp_and_openai_accept_only_supported_params() {
+    let full_request = full_request();
+    let llama_body = body(EngineProtocol::LlamaCpp, &full_request);
+    assert_eq!((&llama_body["n_predict"], &llama_body["repeat_penalty"]), (&json!(20), &json!(1.5)));
+    assert_eq!((&llama_body["logit_bias"], &llama_body["repeat_last_n"]), (&json!([[9, -2.0]]), &json!(23)));
+    assert!(llama_body["seed"].as_u64().is_some_and(|seed| seed < u64::from(u32::MAX)));
+    assert_eq!(unsupported_param(EngineProtocol::Vllm, &full_request, SEED), None);
+    assert_eq!(unsupported_param(EngineProtocol::Sglang, &full_request, SEED), None);
+    assert_eq!(unsupported_param(EngineProtocol::OpenAi, &full_request, SEED), Some("cache_salt"));
+    let unsalted = SequenceRequest { hash_seed: SEED, ..full_request };
+    assert_eq!(unsupported_param(EngineProtocol::LlamaCpp, &unsalted, SEED), Some("min_tokens"));
     let mut text = SequenceRequest { hash_seed: SEED, logprobs: None, ..request(1, &[3]) };
-    assert_eq!(unsupported(Dialect::OpenAi, &text, SEED), None);
+    assert_eq!(unsupported_param(EngineProtocol::OpenAi, &text, SEED), None);
     text.stop.token_ids = vec![1];
-    assert_eq!(unsupported(Dialect::OpenAi, &text, SEED), Some("stop_token_ids"));
-    let words = words();
-    let prompt = words.tokens("Hello, <|im_start|>é").expect("tokens");
-    assert_eq!(body(Dialect::OpenAi, &request(1, &prompt))["prompt"], "Hello, <|im_start|>é");
+    assert_eq!(unsupported_param(EngineProtocol::OpenAi, &text, SEED), Some("stop_token_ids"));
+    let codec = codec();
+    let prompt = codec.encode("Hello, <|im_start|>é").expect("tokens");
+    assert_eq!(body(EngineProtocol::OpenAi, &request(1, &prompt))["prompt"], "Hello, <|im_start|>é");
 }
 
-/// Qwen's makers ask for the 20 likeliest tokens; every request behind a server of text alone was refused for that.
+/// Regression test: Qwen's default `top_k` of 20 caused every request to a text-only server to be
+/// rejected.
 #[test]
-fn what_a_models_makers_ask_for_refuses_no_request() {
-    let makers = Drawing { top_k: Some(20), repetition_penalty: Some(1.05), ..Drawing::default() };
-    let of = |top_k| {
-        let mut asked = SequenceRequest { hash_seed: SEED, logprobs: None, ..request(1, &[3]) };
-        (asked.sampling.top_k, asked.sampling.repetition_penalty) = (top_k, 1.05);
-        leave_to_server(Dialect::OpenAi, &mut asked, makers);
-        unsupported(Dialect::OpenAi, &asked, SEED)
+fn model_sampling_defaults_do_not_cause_rejection() {
+    let defaults = SamplingDefaults { top_k: Some(20), repetition_penalty: Some(1.05), ..SamplingDefaults::default() };
+    let check_top_k = |top_k| {
+        let mut sequence = SequenceRequest { hash_seed: SEED, logprobs: None, ..request(1, &[3]) };
+        (sequence.sampling.top_k, sequence.sampling.repetition_penalty) = (top_k, 1.05);
+        strip_model_defaults(EngineProtocol::OpenAi, &mut sequence, defaults);
+        unsupported_param(EngineProtocol::OpenAi, &sequence, SEED)
     };
-    assert_eq!((of(20), of(7)), (None, Some("top_k")), "a client's own wish is refused by name");
+    assert_eq!((check_top_k(20), check_top_k(7)), (None, Some("top_k")), "a client-specified top_k must be rejected");
 }
 
 #[test]
-fn a_salt_names_its_seed_and_other_salts_name_none() {
-    let salt = salt(&wish(), SEED).expect("salted");
-    assert_eq!(seed_of(&salt), Some(HashSeed(6)));
-    assert!([None, seed_of("tenant"), seed_of("starling-6")].iter().all(Option::is_none));
+fn cache_salt_round_trips_hash_seed() {
+    let salt = cache_salt(&full_request(), SEED).expect("salted");
+    assert_eq!(seed_from_salt(&salt), Some(HashSeed(6)));
+    assert!([None, seed_from_salt("tenant"), seed_from_salt("starling-6")].iter().all(Option::is_none));
 }
 
 #[test]
-fn a_vllm_answer_is_kept_whole_until_its_usage_has_come() {
-    let mut reader = reader(Dialect::Vllm, &request(1, &[3]), &words());
+fn vllm_final_chunk_waits_for_usage() {
+    let mut parser = response_parser(EngineProtocol::Vllm, &request(1, &[3]), &codec());
     let event = |ids: Value, logprobs: Value, reason: Value| {
         json!({"id": "cmpl-1", "choices": [{
             "index": 0, "text": "x", "logprobs": logprobs, "finish_reason": reason, "stop_reason": null, "token_ids": ids,
             "prompt_token_ids": [3],
         }]})
     };
-    let told = json!({
+    let logprobs = json!({
         "tokens": ["token_id:7", "token_id:8"], "token_logprobs": [-0.5, -1.5],
         "top_logprobs": [{"token_id:7": -0.5}, {"token_id:9": -1.0, "token_id:8": -1.5, "token_id:1": -0.25}],
     });
-    let chunk = reader.read(&event(json!([7, 8]), told, Value::Null)).expect("read");
+    let chunk = parser.parse_event(&event(json!([7, 8]), logprobs, Value::Null)).expect("read");
     assert_eq!(ids(&chunk), [7, 8]);
     assert_eq!((chunk.tokens[1].logprob, chunk.tokens[1].top[0]), (Some(-1.5), TokenLogprob { id: 1, logprob: -0.25 }));
-    let last = reader.read(&event(json!([257]), Value::Null, json!("stop"))).expect("read");
-    assert_eq!(last, Chunk::default());
+    let last = parser.parse_event(&event(json!([257]), Value::Null, json!("stop"))).expect("read");
+    assert_eq!(last, ResponseChunk::default());
     let usage = json!({"choices": [], "usage": {"prompt_tokens": 1, "prompt_tokens_details": {"cached_tokens": 48}}});
-    assert_eq!(reader.read(&usage), Ok(Chunk::default()));
-    let end = reader.close();
-    assert_eq!((ids(&end), end.cached, end.end), (vec![257], Some(48), Some(End::Stop { told: true })));
+    assert_eq!(parser.parse_event(&usage), Ok(ResponseChunk::default()));
+    let end = parser.finish();
+    assert_eq!((ids(&end), end.cached_tokens, end.end), (vec![257], Some(48), Some(StreamEnd::Stop { has_stop_token: true })));
 }
 
 #[test]
-fn what_vllm_should_not_say_is_named() {
-    let mut reader = reader(Dialect::Vllm, &request(1, &[3]), &words());
+fn vllm_invalid_events_are_reported() {
+    let mut parser = response_parser(EngineProtocol::Vllm, &request(1, &[3]), &codec());
     let old = json!({"choices": [{"text": "Hi", "finish_reason": null}]});
-    assert!(reader.read(&old).unwrap_err().contains("0.10.2"));
-    let odd = json!({"choices": [{"text": "Hi", "finish_reason": null, "token_ids": [1, -5]}]});
-    assert!(reader.read(&odd).unwrap_err().contains("-5 is no token id"));
+    assert!(parser.parse_event(&old).unwrap_err().contains("0.10.2"));
+    let invalid = json!({"choices": [{"text": "Hi", "finish_reason": null, "token_ids": [1, -5]}]});
+    assert!(parser.parse_event(&invalid).unwrap_err().contains("invalid token id -5"));
     let aborted = json!({"choices": [{"text": "", "finish_reason": "abort", "token_ids": []}]});
-    assert!(reader.read(&aborted).unwrap_err().contains("abort"));
+    assert!(parser.parse_event(&aborted).unwrap_err().contains("abort"));
     let error = json!({"error": {"message": "out of memory", "type": "InternalServerError", "code": 500}});
-    let end = reader.read(&error).expect("read").end;
-    assert_eq!(end, Some(End::Fault(SequenceFault::Gone("out of memory".to_owned()))));
-    assert_eq!(reader.close().end, None);
+    let end = parser.parse_event(&error).expect("read").end;
+    assert_eq!(end, Some(StreamEnd::Error(SequenceError::Unavailable("out of memory".to_owned()))));
+    assert_eq!(parser.finish().end, None);
 }
 
 #[test]
-fn sglang_repeats_or_goes_on_and_leaves_the_end_token_out_or_not() {
-    for repeats in [true, false] {
-        let mut reader = reader(Dialect::Sglang, &request(1, &[3]), &words());
+fn sglang_parses_cumulative_and_incremental_streams() {
+    for cumulative in [true, false] {
+        let mut parser = response_parser(EngineProtocol::Sglang, &request(1, &[3]), &codec());
         let event = |ids: &[u32], total: usize, reason: Value| {
             let meta =
                 json!({"finish_reason": reason, "prompt_tokens": 1, "completion_tokens": total, "cached_tokens": 16});
             json!({"text": "", "output_ids": ids, "meta_info": meta})
         };
-        let first = reader.read(&event(&[7], 1, Value::Null)).expect("read");
-        assert_eq!((ids(&first), first.cached), (vec![7], Some(16)));
-        let more: &[u32] = if repeats { &[7, 8, 9] } else { &[8, 9] };
-        let second = reader.read(&event(more, 3, Value::Null)).expect("read");
-        assert_eq!((ids(&second), second.cached), (vec![8, 9], None));
+        let first = parser.parse_event(&event(&[7], 1, Value::Null)).expect("read");
+        assert_eq!((ids(&first), first.cached_tokens), (vec![7], Some(16)));
+        let more: &[u32] = if cumulative { &[7, 8, 9] } else { &[8, 9] };
+        let second = parser.parse_event(&event(more, 3, Value::Null)).expect("read");
+        assert_eq!((ids(&second), second.cached_tokens), (vec![8, 9], None));
         let stop = json!({"type": "stop", "matched": 257});
-        let last: &[u32] = if repeats { &[7, 8, 9] } else { &[] };
-        let end = reader.read(&event(last, 3, stop)).expect("read");
-        assert_eq!((ids(&end), end.end), (vec![257], Some(End::Stop { told: true })));
+        let last: &[u32] = if cumulative { &[7, 8, 9] } else { &[] };
+        let end = parser.parse_event(&event(last, 3, stop)).expect("read");
+        assert_eq!((ids(&end), end.end), (vec![257], Some(StreamEnd::Stop { has_stop_token: true })));
     }
-    let mut reader = reader(Dialect::Sglang, &request(1, &[3]), &words());
+    let mut parser = response_parser(EngineProtocol::Sglang, &request(1, &[3]), &codec());
     let abort = json!({"type": "abort", "message": "too long", "status_code": 400});
     let event = json!({"text": "", "output_ids": [], "meta_info": {"finish_reason": abort, "completion_tokens": 0}});
-    let end = reader.read(&event).expect("read").end;
-    assert_eq!(end, Some(End::Fault(SequenceFault::Refused("too long".to_owned()))));
+    let end = parser.parse_event(&event).expect("read").end;
+    assert_eq!(end, Some(StreamEnd::Error(SequenceError::Rejected("too long".to_owned()))));
     let lost = json!({"text": "", "output_ids": [1], "meta_info": {"finish_reason": null, "completion_tokens": 5}});
-    assert!(reader.read(&lost).unwrap_err().contains("5"));
+    assert!(parser.parse_event(&lost).unwrap_err().contains("5"));
 }
 
 #[test]
-fn llama_cpp_swallows_tokens_of_long_characters_and_they_are_found_again() {
-    let words = words();
-    let mut reader = reader(Dialect::LlamaCpp, &request(1, &[3]), &words);
+fn llama_cpp_recovers_tokens_of_multi_token_characters() {
+    let codec = codec();
+    let mut parser = response_parser(EngineProtocol::LlamaCpp, &request(1, &[3]), &codec);
     let event = |text: &str, ids: &[u32], total: usize| json!({"content": text, "tokens": ids, "stop": false, "tokens_predicted": total, "timings": {"cache_n": 3}});
-    let whole = words.tokens("🌟").expect("tokens");
-    assert_eq!(whole.len(), 4);
-    let star = reader.read(&event("🌟", &whole[3..], 4)).expect("read");
-    assert_eq!((ids(&star), star.cached), (whole, Some(3)));
-    let plain = reader.read(&event("x", &[88], 5)).expect("read");
-    assert_eq!((ids(&plain), plain.cached), (vec![88], None));
-    // An end token is kept back until the server says that it was one.
-    assert_eq!(ids(&reader.read(&event("", &[257], 6)).expect("read")), Vec::<u32>::new());
+    let emoji_tokens = codec.encode("🌟").expect("tokens");
+    assert_eq!(emoji_tokens.len(), 4);
+    let star = parser.parse_event(&event("🌟", &emoji_tokens[3..], 4)).expect("read");
+    assert_eq!((ids(&star), star.cached_tokens), (emoji_tokens, Some(3)));
+    let ascii = parser.parse_event(&event("x", &[88], 5)).expect("read");
+    assert_eq!((ids(&ascii), ascii.cached_tokens), (vec![88], None));
+    // The EOS token is buffered until the stop event.
+    assert_eq!(ids(&parser.parse_event(&event("", &[257], 6)).expect("read")), Vec::<u32>::new());
     let last = json!({"content": "", "tokens": [], "stop": true, "stop_type": "eos", "tokens_predicted": 6});
-    let end = reader.read(&last).expect("read");
-    assert_eq!((ids(&end), end.end), (vec![257], Some(End::Stop { told: true })));
+    let end = parser.parse_event(&last).expect("read");
+    assert_eq!((ids(&end), end.end), (vec![257], Some(StreamEnd::Stop { has_stop_token: true })));
 }
 
 #[test]
-fn a_token_without_text_that_ended_nothing_comes_with_the_next() {
-    let words = words();
-    let mut reader = reader(Dialect::LlamaCpp, &request(1, &[3]), &words);
+fn llama_cpp_emits_buffered_token_with_next_chunk() {
+    let codec = codec();
+    let mut parser = response_parser(EngineProtocol::LlamaCpp, &request(1, &[3]), &codec);
     let event = |text: &str, id: u32, total: usize| json!({"content": text, "tokens": [id], "stop": false, "tokens_predicted": total});
-    assert!(reader.read(&event("", 256, 1)).expect("read").tokens.is_empty());
-    assert_eq!(ids(&reader.read(&event("x", 88, 2)).expect("read")), [256, 88]);
+    assert!(parser.parse_event(&event("", 256, 1)).expect("read").tokens.is_empty());
+    assert_eq!(ids(&parser.parse_event(&event("x", 88, 2)).expect("read")), [256, 88]);
     let last = json!({"content": "", "tokens": [], "stop": true, "stop_type": "limit", "tokens_predicted": 2});
-    assert_eq!(reader.read(&last).expect("read").end, Some(End::Length));
+    assert_eq!(parser.parse_event(&last).expect("read").end, Some(StreamEnd::Length));
 }
 
 #[test]
-fn text_becomes_the_tokens_of_the_models_own_tokenizer() {
-    let words = words();
-    let mut reader = reader(Dialect::OpenAi, &request(1, &[3]), &words);
+fn openai_text_is_retokenized_locally() {
+    let codec = codec();
+    let mut parser = response_parser(EngineProtocol::OpenAi, &request(1, &[3]), &codec);
     let event = |text: &str, reason: Value| json!({"choices": [{"index": 0, "text": text, "finish_reason": reason}]});
-    let chunk = reader.read(&event(" naïve", Value::Null)).expect("read");
-    assert_eq!(ids(&chunk), words.tokens(" naïve").expect("tokens"));
-    let end = reader.read(&event("", json!("stop"))).expect("read");
-    assert_eq!(end.end, Some(End::Stop { told: false }));
-    assert!(words.joins_anywhere());
+    let chunk = parser.parse_event(&event(" naïve", Value::Null)).expect("read");
+    assert_eq!(ids(&chunk), codec.encode(" naïve").expect("tokens"));
+    let end = parser.parse_event(&event("", json!("stop"))).expect("read");
+    assert_eq!(end.end, Some(StreamEnd::Stop { has_stop_token: false }));
+    assert!(codec.supports_chunked_encoding());
 }
 
 #[test]
-fn errors_are_found_however_they_are_wrapped() {
+fn error_message_is_extracted_from_any_envelope() {
     for (value, text) in [
         (json!({"error": {"message": "a", "code": 400}}), Some("a")),
         (json!({"error": "b"}), Some("b")),
@@ -261,28 +262,28 @@ fn errors_are_found_however_they_are_wrapped() {
         (json!({"detail": [{"msg": "e"}]}), Some("[{\"msg\":\"e\"}]")),
         (json!({"ok": true}), None),
     ] {
-        assert_eq!(message(&value).as_deref(), text);
+        assert_eq!(error_message(&value).as_deref(), text);
     }
     assert_eq!(request(1, &[3]).id, SequenceId(1));
 }
 
 #[test]
-fn a_guide_goes_into_the_field_that_a_server_has_for_it() {
+fn structured_output_maps_to_protocol_fields() {
     let schema = r#"{"type":"object","properties":{"b":{},"a":{}}}"#;
-    let asked = |guide: &Guide| SequenceRequest { hash_seed: SEED, guide: Some(guide.clone()), ..request(1, &[3]) };
-    let choice = Guide::Choice(vec!["a|b".to_owned(), "say \"c\"\n".to_owned()]);
-    let (read, any): (Value, Value) = (serde_json::from_str(schema).expect("JSON"), json!({"type": "object"}));
+    let request_with = |constraint: &StructuredOutput| SequenceRequest { hash_seed: SEED, structured_output: Some(constraint.clone()), ..request(1, &[3]) };
+    let choice = StructuredOutput::Choice(vec!["a|b".to_owned(), "say \"c\"\n".to_owned()]);
+    let (parsed_schema, any): (Value, Value) = (serde_json::from_str(schema).expect("JSON"), json!({"type": "object"}));
     let cases = [
         (
-            Guide::Schema(schema.to_owned()),
+            StructuredOutput::Schema(schema.to_owned()),
             [
-                Some(("structured_outputs", json!({"json": read}))),
+                Some(("structured_outputs", json!({"json": parsed_schema}))),
                 Some(("json_schema", json!(schema))),
-                Some(("json_schema", read.clone())),
+                Some(("json_schema", parsed_schema.clone())),
             ],
         ),
         (
-            Guide::Object,
+            StructuredOutput::Object,
             [
                 Some(("structured_outputs", json!({"json_object": true}))),
                 Some(("json_schema", json!(any.to_string()))),
@@ -290,7 +291,7 @@ fn a_guide_goes_into_the_field_that_a_server_has_for_it() {
             ],
         ),
         (
-            Guide::Regex("a+".to_owned()),
+            StructuredOutput::Regex("a+".to_owned()),
             [Some(("structured_outputs", json!({"regex": "a+"}))), Some(("regex", json!("a+"))), None],
         ),
         (
@@ -302,22 +303,22 @@ fn a_guide_goes_into_the_field_that_a_server_has_for_it() {
             ],
         ),
         (
-            Guide::Grammar("start: \"a\"".to_owned()),
+            StructuredOutput::Grammar("start: \"a\"".to_owned()),
             [Some(("structured_outputs", json!({"grammar": "start: \"a\""}))), None, None],
         ),
     ];
-    for (guide, told) in &cases {
-        let request = asked(guide);
-        for (dialect, told) in [Dialect::Vllm, Dialect::Sglang, Dialect::LlamaCpp].into_iter().zip(told) {
-            let Some((field, value)) = told else {
-                assert_eq!(unsupported(dialect, &request, SEED), Some("guide"), "{dialect}: {guide:?}");
+    for (constraint, expected) in &cases {
+        let request = request_with(constraint);
+        for (protocol, expected) in [EngineProtocol::Vllm, EngineProtocol::Sglang, EngineProtocol::LlamaCpp].into_iter().zip(expected) {
+            let Some((field, value)) = expected else {
+                assert_eq!(unsupported_param(protocol, &request, SEED), Some("guide"), "{protocol}: {constraint:?}");
                 continue;
             };
-            assert_eq!(unsupported(dialect, &request, SEED), None, "{dialect}: {guide:?}");
-            let body = body(dialect, &request);
-            let wishes = if dialect == Dialect::Sglang { &body["sampling_params"] } else { &body };
-            assert_eq!(wishes[*field], *value, "{dialect}: {guide:?}");
+            assert_eq!(unsupported_param(protocol, &request, SEED), None, "{protocol}: {constraint:?}");
+            let body = body(protocol, &request);
+            let params = if protocol == EngineProtocol::Sglang { &body["sampling_params"] } else { &body };
+            assert_eq!(params[*field], *value, "{protocol}: {constraint:?}");
         }
-        assert_eq!(unsupported(Dialect::OpenAi, &request, SEED), Some("guide"));
+        assert_eq!(unsupported_param(EngineProtocol::OpenAi, &request, SEED), Some("guide"));
     }
 }

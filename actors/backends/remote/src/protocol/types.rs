@@ -3,59 +3,55 @@
 use std::sync::Arc;
 use serde_json::Value;
 use starling_kv::hash::HashSeed;
-use crate::tokenizer::Words;
-use starling_engine::SequenceFault;
+use crate::tokenizer::TextCodec;
+use starling_engine::SequenceError;
 use starling_protocol::sampling::SampledToken;
 
-/// One HTTP call.
+/// A JSON POST request.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Call {
-    /// Below the server's address.
+pub(crate) struct HttpRequest {
+    /// Relative to the server's base URL.
     pub(crate) path: &'static str,
-    /// What is posted.
     pub(crate) body: Value,
 }
 
-/// How an answer ended.
+/// The reason a response stream ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End {
-    /// By an end token. `told` says that it is the last token of the chunk.
+pub(crate) enum StreamEnd {
+    /// An EOS or stop token was sampled. If `has_stop_token`, it is the chunk's last token.
     Stop {
-        /// See the variant.
-        told: bool,
+        has_stop_token: bool,
     },
-    /// Its budget or the context is used up.
+    /// The token limit or context length was reached.
     Length,
-    /// Not as it should.
-    Fault(SequenceFault),
+    Error(SequenceError),
 }
 
-/// News of an answer.
+/// An incremental update parsed from a response stream.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Chunk {
+pub(crate) struct ResponseChunk {
     /// New tokens.
     pub(crate) tokens: Vec<SampledToken>,
     /// Prompt tokens that the server had cached.
-    pub(crate) cached: Option<u32>,
-    /// Set on the last one.
-    pub(crate) end: Option<End>,
+    pub(crate) cached_tokens: Option<u32>,
+    /// Set on the final chunk.
+    pub(crate) end: Option<StreamEnd>,
 }
 
-/// Reads one answer.
-pub(crate) trait Reader: Send {
-    /// The data of one event. An error says what is wrong with it.
-    fn read(&mut self, data: &Value) -> Result<Chunk, String>;
-    /// The server said that nothing more comes, or closed the stream.
-    fn close(&mut self) -> Chunk;
+/// Stateful parser for one response stream.
+pub(crate) trait ResponseParser: Send {
+    /// Parses the JSON payload of one server-sent event.
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String>;
+    /// Flushes buffered output at `[DONE]` or the end of the stream.
+    fn finish(&mut self) -> ResponseChunk;
 }
 
-/// What a call needs to know beside its sequence.
-pub(crate) struct Setting<'a> {
-    /// What the server calls its model, where it must be said.
+/// Engine state needed to build a request.
+pub(crate) struct RequestContext<'a> {
+    /// The server's model name, if the protocol requires one.
     pub(crate) model: Option<&'a str>,
-    /// The tokenizer.
-    pub(crate) words: &'a Arc<Words>,
-    /// The model's own seed; a sequence with another one has a cache of its own.
+    pub(crate) codec: &'a Arc<TextCodec>,
+    /// The model's default hash seed. Requests with another seed get a cache salt.
     pub(crate) seed: HashSeed,
     /// Whether this sequence or an earlier one has a cache salt.
     pub(crate) has_salted_prompts: bool,

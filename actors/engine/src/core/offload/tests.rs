@@ -1,4 +1,4 @@
-//! The engine with tiers below its device, over a backend whose memory tells a wrong block from a right one.
+//! Tests KV offloading with a backend that detects incorrect block contents.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,7 +14,7 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::BlockFile;
 use starling_kv::offload::DiskOptions;
-use starling_kv::offload::TierOptions;
+use starling_kv::offload::OffloadOptions;
 
 use super::super::*;
 use crate::backend::BlockSlot;
@@ -24,14 +24,13 @@ use starling_protocol::sampling::FinishReason;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 
-const BLOCK: usize = 4;
-/// Bytes that the memory keeps for each token: the digest before it, the token, the digest after it, and a pattern.
-const STATE: usize = 256;
-const BLOCK_BYTES: usize = BLOCK * STATE;
-/// Bytes of a block's place on disk.
-const PLACE: u64 = 4_096;
-/// What the backend says that a token takes, so that every tier is worth its while.
-const TOKEN_TAKES: Duration = Duration::from_millis(60);
+const BLOCK_SIZE: usize = 4;
+/// KV bytes per token: previous digest, token, next digest and a fill pattern.
+const STATE_BYTES: usize = 256;
+const BLOCK_BYTES: usize = BLOCK_SIZE * STATE_BYTES;
+const DISK_SLOT_BYTES: u64 = 4_096;
+/// High enough that fetching from any tier is faster than recomputing.
+const TIME_PER_TOKEN: Duration = Duration::from_millis(60);
 
 fn digest(before: u64, token: TokenId) -> u64 {
     (before ^ u64::from(token)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23)
@@ -41,20 +40,19 @@ fn token_after(state: u64) -> TokenId {
     1 + ((state >> 20) % 40) as TokenId
 }
 
-/// What a prompt is answered with, computed alone.
-fn answer(prompt: &[TokenId], tokens_max: usize) -> Vec<TokenId> {
+fn expected_output(prompt: &[TokenId], max_tokens: usize) -> Vec<TokenId> {
     let mut state = prompt.iter().fold(7, |state, token| digest(state, *token));
     let next = |_| {
         let token = token_after(state);
         state = digest(state, token);
         token
     };
-    (0..tokens_max).map(next).collect()
+    (0..max_tokens).map(next).collect()
 }
 
-fn state_bytes(before: u64, token: TokenId) -> [u8; STATE] {
+fn state_bytes(before: u64, token: TokenId) -> [u8; STATE_BYTES] {
     let after = digest(before, token);
-    let mut bytes = [0; STATE];
+    let mut bytes = [0; STATE_BYTES];
     bytes[..8].copy_from_slice(&before.to_le_bytes());
     bytes[8..12].copy_from_slice(&token.to_le_bytes());
     bytes[12..20].copy_from_slice(&after.to_le_bytes());
@@ -64,45 +62,45 @@ fn state_bytes(before: u64, token: TokenId) -> [u8; STATE] {
     bytes
 }
 
-/// Every position before a computed one is read and checked, byte by byte, against the one before it.
+/// Verifies every byte of the cached prefix on each forward pass.
 #[derive(Debug)]
-struct Pattern {
+struct VerifyingBackend {
     memory: Vec<u8>,
 }
 
-impl Pattern {
-    fn at(item: &BatchItem<'_>, position: usize) -> usize {
-        item.blocks[position / BLOCK].0 as usize * BLOCK_BYTES + position % BLOCK * STATE
+impl VerifyingBackend {
+    fn offset(item: &BatchItem<'_>, position: usize) -> usize {
+        item.blocks[position / BLOCK_SIZE].0 as usize * BLOCK_BYTES + position % BLOCK_SIZE * STATE_BYTES
     }
 
-    fn read(&self, item: &BatchItem<'_>) -> u64 {
+    fn verify_prefix(&self, item: &BatchItem<'_>) -> u64 {
         let mut state = 7;
         for position in 0..item.start {
-            let bytes = &self.memory[Self::at(item, position)..][..STATE];
+            let bytes = &self.memory[Self::offset(item, position)..][..STATE_BYTES];
             let token = TokenId::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
-            assert_eq!(bytes, state_bytes(state, token), "position {position} is of another prefix");
+            assert_eq!(bytes, state_bytes(state, token), "position {position} belongs to a different prefix");
             state = digest(state, token);
         }
         state
     }
 }
 
-impl Backend for Pattern {
-    fn forward(&mut self, batch: &Batch<'_>) -> Result<Computed<'_>, EngineError> {
+impl Backend for VerifyingBackend {
+    fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
         let (mut rows, mut tokens) = (Vec::new(), 0);
         for item in &batch.items {
-            let mut state = self.read(item);
+            let mut state = self.verify_prefix(item);
             for (index, token) in item.tokens.iter().enumerate() {
-                let at = Self::at(item, item.start + index);
-                self.memory[at..at + STATE].copy_from_slice(&state_bytes(state, *token));
+                let offset = Self::offset(item, item.start + index);
+                self.memory[offset..offset + STATE_BYTES].copy_from_slice(&state_bytes(state, *token));
                 state = digest(state, *token);
             }
             tokens += item.tokens.len() as u32;
-            if item.wants_logits {
-                rows.push(Row::Token(token_after(state)));
+            if item.needs_logits {
+                rows.push(LogitsRow::Token(token_after(state)));
             }
         }
-        Ok(Computed { rows, takes: TOKEN_TAKES * tokens })
+        Ok(ForwardOutput { rows, simulated_time: TIME_PER_TOKEN * tokens })
     }
 
     fn read_block(&self, slot: BlockSlot) -> Vec<u8> {
@@ -115,139 +113,139 @@ impl Backend for Pattern {
     }
 }
 
-fn engine(kv_blocks: u32, options: &TierOptions) -> CoreEngine<Pattern> {
+fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBackend> {
     let card = ModelCard {
         id: ModelId::new("m").expect("name"),
         architecture: "test".into(),
         checkpoint: String::new(),
         context_length: 120,
         vocab_size: 100,
-        block_tokens: BLOCK as u32,
+        block_size: BLOCK_SIZE as u32,
         bundle_digest: String::new(),
         eos_ids: vec![],
         hash_seed: HashSeed(1),
     };
-    let limits = EngineLimits { sequences_max: 64, waiting_max: 2_000, batch_tokens_max: 64, kv_blocks };
-    let backend = Pattern { memory: vec![0; kv_blocks as usize * BLOCK_BYTES] };
+    let limits = EngineLimits { max_num_seqs: 64, max_waiting: 2_000, max_num_batched_tokens: 64, kv_blocks };
+    let backend = VerifyingBackend { memory: vec![0; kv_blocks as usize * BLOCK_BYTES] };
     let mut engine = CoreEngine::new(backend, Capabilities { card, layout_digest: 5, limits });
     engine.open_tiers(options).expect("opens");
     engine
 }
 
-fn tiers(folder: &Path, host_blocks: u64, disk_blocks: u64) -> TierOptions {
-    let disk = DiskOptions { folder: folder.to_owned(), bytes: disk_blocks * PLACE, file: None };
-    let host_bytes = host_blocks * (BLOCK_BYTES + 4 * BLOCK) as u64;
-    TierOptions { host_bytes, disk: (disk_blocks > 0).then_some(disk) }
+fn tiers(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
+    let disk = DiskOptions { dir: dir.to_owned(), bytes: disk_blocks * DISK_SLOT_BYTES, file: None };
+    let host_bytes = host_blocks * (BLOCK_BYTES + 4 * BLOCK_SIZE) as u64;
+    OffloadOptions { host_bytes, disk: (disk_blocks > 0).then_some(disk) }
 }
 
-fn request(id: u64, prompt: &[TokenId], tokens_max: u32) -> SequenceRequest {
+fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
     SequenceRequest {
         id: SequenceId(id),
         prompt: Arc::from(prompt),
-        answered: 0,
+        resumed_tokens: 0,
         hash_seed: HashSeed(1),
         sampling: SamplingParams::greedy(),
-        stop: StopParams { tokens_max, tokens_min: 0, token_ids: vec![], ignore_eos: true },
+        stop: StopParams { max_tokens, min_tokens: 0, token_ids: vec![], ignore_eos: true },
         logprobs: None,
         priority: 0,
-        guide: None,
+        structured_output: None,
     }
 }
 
 #[derive(Debug, Default)]
-struct Run {
-    answers: HashMap<u64, Vec<TokenId>>,
+struct RunResults {
+    outputs: HashMap<u64, Vec<TokenId>>,
     cached: HashMap<u64, u32>,
     steps: usize,
 }
 
-/// Steps until idle; every delta is entered, the engine is checked after each step.
-fn run(engine: &mut CoreEngine<Pattern>, seen: &mut Run, mut between: impl FnMut(&mut CoreEngine<Pattern>, usize)) {
-    let began = Instant::now();
+/// Steps until idle, collecting deltas and checking invariants after each step.
+fn run(engine: &mut CoreEngine<VerifyingBackend>, results: &mut RunResults, mut after_step: impl FnMut(&mut CoreEngine<VerifyingBackend>, usize)) {
+    let started_at = Instant::now();
     loop {
         let output = engine.step().expect("step");
-        engine.scheduler.check().expect("nothing is lost");
+        engine.scheduler.check_invariants().expect("invariants hold");
         for delta in output.deltas {
             assert_ne!(delta.finish, Some(FinishReason::Error));
-            seen.answers.entry(delta.id.0).or_default().extend(delta.tokens.iter().map(|token| token.id));
+            results.outputs.entry(delta.id.0).or_default().extend(delta.tokens.iter().map(|token| token.id));
             if let Some(cached) = delta.cached_tokens {
-                assert_eq!(seen.cached.insert(delta.id.0, cached), None, "reported once");
+                assert_eq!(results.cached.insert(delta.id.0, cached), None, "reported once");
             }
         }
-        seen.steps += 1;
+        results.steps += 1;
         if output.idle {
             return;
         }
-        between(engine, seen.steps);
-        assert!(began.elapsed() < Duration::from_secs(120), "it ends");
+        after_step(engine, results.steps);
+        assert!(started_at.elapsed() < Duration::from_secs(120), "run did not finish");
     }
 }
 
-fn one(engine: &mut CoreEngine<Pattern>, id: u64, prompt: &[TokenId]) -> (Vec<TokenId>, u32) {
-    let mut seen = Run::default();
-    engine.submit(request(id, prompt, 3)).expect("room");
-    run(engine, &mut seen, |_, _| ());
-    (seen.answers.remove(&id).expect("answered"), seen.cached[&id])
+fn run_one(engine: &mut CoreEngine<VerifyingBackend>, id: u64, prompt: &[TokenId]) -> (Vec<TokenId>, u32) {
+    let mut results = RunResults::default();
+    engine.submit(request(id, prompt, 3)).expect("has capacity");
+    run(engine, &mut results, |_, _| ());
+    (results.outputs.remove(&id).expect("has output"), results.cached[&id])
 }
 
 fn prompt(family: u32, length: usize) -> Vec<TokenId> {
-    (0..length as u32).map(|at| 1 + (family * 7 + at * (3 + family % 5)) % 97).collect()
+    (0..length as u32).map(|offset| 1 + (family * 7 + offset * (3 + family % 5)) % 97).collect()
 }
 
-/// Nothing is on its way any more, and every place is accounted for.
-fn assert_at_rest(engine: &CoreEngine<Pattern>) {
-    let began = Instant::now();
+/// Waits for tier I/O to finish, then checks for leaks.
+fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
+    let started_at = Instant::now();
     let stats = || engine.tier_stats().expect("tiers");
-    while stats().leaving + stats().reading > 0 {
-        assert!(began.elapsed() < Duration::from_secs(30), "{:?}", stats());
+    while stats().pending_writes + stats().pending_reads > 0 {
+        assert!(started_at.elapsed() < Duration::from_secs(30), "{:?}", stats());
         std::thread::park_timeout(Duration::from_millis(1));
     }
-    engine.scheduler.check().expect("nothing is lost");
+    engine.scheduler.check_invariants().expect("invariants hold");
     assert_eq!(engine.scheduler.pool().available(), engine.capabilities.limits.kv_blocks);
-    assert_eq!((engine.scheduler.fetching(), engine.lower.waiting.len(), engine.choosers.len()), (0, 0, 0));
-    engine.lower.tiers.as_ref().expect("tiers").check().expect("whole");
+    assert_eq!((engine.scheduler.num_fetching(), engine.offloader.pending.len(), engine.sampling_states.len()), (0, 0, 0));
+    engine.offloader.tiers.as_ref().expect("tiers").check_invariants().expect("tier invariants hold");
 }
 
 #[test]
-fn xfr_11_every_block_that_comes_back_is_the_one_that_went() {
-    let folder = tempfile::tempdir().expect("folder");
-    // 64 at once of 16 families with 12 blocks each, a pool of 32 blocks: nothing stays on the device for long.
-    let mut engine = engine(32, &tiers(folder.path(), 40, 400));
-    let mut seen = Run::default();
-    let jobs: Vec<Vec<TokenId>> = (0..192).map(|id| prompt(id % 16, 20 + (id as usize * 5) % 29)).collect();
-    for round in jobs.chunks(64).enumerate() {
-        let (round, jobs) = round;
-        for (index, prompt) in jobs.iter().enumerate() {
-            engine.submit(request((round * 64 + index) as u64, prompt, 4)).expect("room");
+fn onboarded_blocks_match_offloaded_blocks() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    // 16 prompt families of 12 blocks each thrash the 32-block pool.
+    let mut engine = engine(32, &tiers(dir.path(), 40, 400));
+    let mut results = RunResults::default();
+    let prompts: Vec<Vec<TokenId>> = (0..192).map(|id| prompt(id % 16, 20 + (id as usize * 5) % 29)).collect();
+    for round in prompts.chunks(64).enumerate() {
+        let (round, prompts) = round;
+        for (index, prompt) in prompts.iter().enumerate() {
+            engine.submit(request((round * 64 + index) as u64, prompt, 4)).expect("has capacity");
         }
-        run(&mut engine, &mut seen, |_, _| ());
+        run(&mut engine, &mut results, |_, _| ());
     }
-    for (id, prompt) in jobs.iter().enumerate() {
-        assert_eq!(seen.answers[&(id as u64)], answer(prompt, 4), "{id}");
-        let cached = seen.cached[&(id as u64)] as usize;
-        assert!(cached < prompt.len() && cached.is_multiple_of(BLOCK), "{cached} of {}", prompt.len());
+    for (id, prompt) in prompts.iter().enumerate() {
+        assert_eq!(results.outputs[&(id as u64)], expected_output(prompt, 4), "{id}");
+        let cached = results.cached[&(id as u64)] as usize;
+        assert!(cached < prompt.len() && cached.is_multiple_of(BLOCK_SIZE), "{cached} of {}", prompt.len());
     }
-    assert_at_rest(&engine);
+    assert_idle(&engine);
     let stats = engine.tier_stats().expect("tiers");
     assert!(stats.host.fetched > 0 && stats.disk.fetched > 0, "{stats:?}");
-    assert_eq!((stats.disk.corrupt, stats.disk.unreadable, stats.disk.unwritten), (0, 0, 0));
+    assert_eq!((stats.disk.corrupt, stats.disk.read_errors, stats.disk.write_errors), (0, 0, 0));
 }
 
 #[test]
-fn xfr_12_a_thousand_requests_a_tenth_aborted_leave_nothing_behind() {
-    let folder = tempfile::tempdir().expect("folder");
-    let mut engine = engine(48, &tiers(folder.path(), 20, 200));
-    let mut seen = Run::default();
-    let jobs: Vec<Vec<TokenId>> = (0..1_000).map(|id| prompt(id * 17 % 40, 8 + (id as usize * 11) % 40)).collect();
+fn cancellations_under_load_leak_no_blocks() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let mut engine = engine(48, &tiers(dir.path(), 20, 200));
+    let mut results = RunResults::default();
+    let prompts: Vec<Vec<TokenId>> = (0..1_000).map(|id| prompt(id * 17 % 40, 8 + (id as usize * 11) % 40)).collect();
     let mut cancelled = std::collections::HashSet::new();
-    for (round, chunk) in jobs.chunks(100).enumerate() {
+    for (round, chunk) in prompts.chunks(100).enumerate() {
         for (index, prompt) in chunk.iter().enumerate() {
-            engine.submit(request((round * 100 + index) as u64, prompt, 3)).expect("room");
+            engine.submit(request((round * 100 + index) as u64, prompt, 3)).expect("has capacity");
         }
-        // One of ten leaves, each after another number of steps: queued, fetching, computing or done.
-        let mut leaving: Vec<u64> = (0..10).map(|n| (round * 100 + n * 10 + (n + round) % 10) as u64).collect();
-        run(&mut engine, &mut seen, |engine, _| {
-            if let Some(id) = leaving.pop()
+        // Cancel 10% at different steps, to hit queued, fetching, running and finished sequences.
+        let mut to_cancel: Vec<u64> = (0..10).map(|n| (round * 100 + n * 10 + (n + round) % 10) as u64).collect();
+        run(&mut engine, &mut results, |engine, _| {
+            if let Some(id) = to_cancel.pop()
                 && engine.cancel(SequenceId(id))
             {
                 cancelled.insert(id);
@@ -255,126 +253,126 @@ fn xfr_12_a_thousand_requests_a_tenth_aborted_leave_nothing_behind() {
         });
     }
     assert!(cancelled.len() > 50, "{}", cancelled.len());
-    for (id, prompt) in jobs.iter().enumerate().filter(|(id, _)| !cancelled.contains(&(*id as u64))) {
-        assert_eq!(seen.answers[&(id as u64)], answer(prompt, 3), "{id}");
+    for (id, prompt) in prompts.iter().enumerate().filter(|(id, _)| !cancelled.contains(&(*id as u64))) {
+        assert_eq!(results.outputs[&(id as u64)], expected_output(prompt, 3), "{id}");
     }
-    assert_at_rest(&engine);
+    assert_idle(&engine);
     assert!(engine.tier_stats().expect("tiers").fetched > 0);
     engine.clear_cache();
-    assert_eq!(engine.scheduler.pool().counts().free, 48, "the pool is as at the start");
+    assert_eq!(engine.scheduler.pool().counts().free, 48, "all blocks are free");
     let stats = engine.tier_stats().expect("tiers");
     assert_eq!((stats.host.blocks, stats.disk.blocks), (0, 0));
 }
 
 #[test]
-fn a_new_life_knows_what_its_disk_kept_and_computes_the_rest() {
-    let folder = tempfile::tempdir().expect("folder");
-    let options = tiers(folder.path(), 0, 100);
-    let long = prompt(3, 62);
+fn disk_cache_survives_restart() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let options = tiers(dir.path(), 0, 100);
+    let long_prompt = prompt(3, 62);
     let mut first = engine(64, &options);
-    assert_eq!(one(&mut first, 1, &long), (answer(&long, 3), 0));
-    assert_eq!(first.tier_stats().expect("tiers").disk.stored, 0, "nothing had to leave");
+    assert_eq!(run_one(&mut first, 1, &long_prompt), (expected_output(&long_prompt, 3), 0));
+    assert_eq!(first.tier_stats().expect("tiers").disk.stored, 0, "nothing was evicted");
     first.close(Duration::from_secs(30));
     drop(first);
     let mut second = engine(64, &options);
-    let kept: usize = second.tier_inventory().iter().map(|(_, blocks)| blocks.len()).sum();
-    assert_eq!(kept, 16, "62 tokens and 2 of the answer");
-    let (said, cached) = one(&mut second, 1, &long);
-    assert_eq!((said, cached), (answer(&long, 3), 60));
+    let persisted: usize = second.tier_inventory().iter().map(|(_, blocks)| blocks.len()).sum();
+    assert_eq!(persisted, 16, "62 prompt tokens and 2 output tokens");
+    let (output, cached) = run_one(&mut second, 1, &long_prompt);
+    assert_eq!((output, cached), (expected_output(&long_prompt, 3), 60));
     assert_eq!(second.load().tokens_prefilled, 2);
-    assert_at_rest(&second);
-    // A device that holds nothing new has nothing to write a second time.
+    assert_idle(&second);
+    // Blocks already on disk are not rewritten.
     let before = second.tier_stats().expect("tiers").disk.stored;
     second.close(Duration::from_secs(30));
     assert_eq!(before, 0);
 }
 
 #[test]
-fn xfr_10_a_block_changed_on_disk_is_computed_again() {
-    let folder = tempfile::tempdir().expect("folder");
-    let options = tiers(folder.path(), 0, 100);
-    let long = prompt(5, 62);
+fn corrupt_disk_block_is_recomputed() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let options = tiers(dir.path(), 0, 100);
+    let long_prompt = prompt(5, 62);
     let mut first = engine(64, &options);
-    one(&mut first, 1, &long);
+    run_one(&mut first, 1, &long_prompt);
     first.close(Duration::from_secs(30));
     drop(first);
-    // Blocks were written in the order of their chain: one byte of the seventh.
-    let path = folder.path().join("blocks");
+    // Blocks were written in chain order, so this corrupts the seventh.
+    let path = dir.path().join("blocks");
     let mut bytes = std::fs::read(&path).expect("blocks");
-    bytes[6 * PLACE as usize + 500] ^= 1;
+    bytes[6 * DISK_SLOT_BYTES as usize + 500] ^= 1;
     std::fs::write(&path, &bytes).expect("changed");
     let mut second = engine(64, &options);
-    assert_eq!(one(&mut second, 1, &long), (answer(&long, 3), 6 * BLOCK as u32));
+    assert_eq!(run_one(&mut second, 1, &long_prompt), (expected_output(&long_prompt, 3), 6 * BLOCK_SIZE as u32));
     let stats = second.tier_stats().expect("tiers");
     assert_eq!((stats.disk.corrupt, stats.fetched), (1, 6));
-    assert_at_rest(&second);
+    assert_idle(&second);
 }
 
-/// A file that cannot be read to an end while it is held.
+/// A file whose reads hang while `blocked` is set.
 #[derive(Debug, Default)]
-struct Held {
+struct BlockingFile {
     bytes: Mutex<Vec<u8>>,
-    held: Mutex<bool>,
+    blocked: Mutex<bool>,
     released: Condvar,
 }
 
-impl BlockFile for Held {
-    fn load_at(&self, buffer: &mut [u8], at: u64) -> io::Result<()> {
-        let held = self.held.lock().expect("lock");
-        drop(self.released.wait_while(held, |held| *held).expect("lock"));
-        buffer.copy_from_slice(&self.bytes.lock().expect("lock")[at as usize..at as usize + buffer.len()]);
+impl BlockFile for BlockingFile {
+    fn load_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let blocked = self.blocked.lock().expect("lock");
+        drop(self.released.wait_while(blocked, |blocked| *blocked).expect("lock"));
+        buffer.copy_from_slice(&self.bytes.lock().expect("lock")[offset as usize..offset as usize + buffer.len()]);
         Ok(())
     }
 
-    fn store_at(&self, new: &[u8], at: u64) -> io::Result<()> {
+    fn store_at(&self, new: &[u8], offset: u64) -> io::Result<()> {
         let mut bytes = self.bytes.lock().expect("lock");
-        let end = at as usize + new.len();
+        let end = offset as usize + new.len();
         let len = bytes.len().max(end);
         bytes.resize(len, 0);
-        bytes[at as usize..end].copy_from_slice(new);
+        bytes[offset as usize..end].copy_from_slice(new);
         Ok(())
     }
 }
 
 #[test]
-fn xfr_13_a_disk_that_hangs_costs_a_deadline_and_no_answer() {
-    let folder = tempfile::tempdir().expect("folder");
-    let file = Arc::new(Held::default());
-    let mut options = tiers(folder.path(), 0, 200);
+fn hung_disk_times_out_without_failing_requests() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let file = Arc::new(BlockingFile::default());
+    let mut options = tiers(dir.path(), 0, 200);
     options.disk.as_mut().expect("disk").file = Some(file.clone());
     let mut engine = engine(16, &options);
-    let jobs: Vec<Vec<TokenId>> = (0..6).map(|family| prompt(family, 40)).collect();
-    for (id, prompt) in jobs.iter().enumerate() {
-        one(&mut engine, id as u64, prompt);
+    let prompts: Vec<Vec<TokenId>> = (0..6).map(|family| prompt(family, 40)).collect();
+    for (id, prompt) in prompts.iter().enumerate() {
+        run_one(&mut engine, id as u64, prompt);
     }
-    assert_at_rest(&engine);
-    *file.held.lock().expect("lock") = true;
-    let began = Instant::now();
-    let mut seen = Run::default();
-    for (id, prompt) in jobs.iter().enumerate() {
-        engine.submit(request(100 + id as u64, prompt, 3)).expect("room");
+    assert_idle(&engine);
+    *file.blocked.lock().expect("lock") = true;
+    let started_at = Instant::now();
+    let mut results = RunResults::default();
+    for (id, prompt) in prompts.iter().enumerate() {
+        engine.submit(request(100 + id as u64, prompt, 3)).expect("has capacity");
     }
-    run(&mut engine, &mut seen, |_, _| ());
-    for (id, prompt) in jobs.iter().enumerate() {
-        assert_eq!(seen.answers[&(100 + id as u64)], answer(prompt, 3));
+    run(&mut engine, &mut results, |_, _| ());
+    for (id, prompt) in prompts.iter().enumerate() {
+        assert_eq!(results.outputs[&(100 + id as u64)], expected_output(prompt, 3));
     }
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
-    let late = engine.tier_stats().expect("tiers").late;
-    assert!((1..=6).contains(&late), "{late}: the first hangs, then nobody is sent there");
-    *file.held.lock().expect("lock") = false;
+    assert!(started_at.elapsed() < Duration::from_secs(30), "{:?}", started_at.elapsed());
+    let timeouts = engine.tier_stats().expect("tiers").timeouts;
+    assert!((1..=6).contains(&timeouts), "{timeouts} timeouts: the disk should be skipped once it hangs");
+    *file.blocked.lock().expect("lock") = false;
     file.released.notify_all();
-    assert_at_rest(&engine);
+    assert_idle(&engine);
 }
 
 #[test]
-fn an_engine_without_a_disk_that_works_goes_on_without_it() {
-    let folder = tempfile::tempdir().expect("folder");
-    let options = tiers(folder.path(), 8, 100);
-    let holder = engine(64, &options);
-    let mut other = engine(32, &TierOptions::default());
+fn unusable_disk_falls_back_to_host_tier() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let options = tiers(dir.path(), 8, 100);
+    let dir_owner = engine(64, &options);
+    let mut other = engine(32, &OffloadOptions::default());
     assert!(other.tier_stats().is_none());
-    assert!(other.open_tiers(&options).is_err(), "the folder is in use");
-    assert_eq!(other.tier_stats().map(|stats| (stats.host.blocks_max, stats.disk.blocks_max)), Some((8, 0)));
-    assert_eq!(one(&mut other, 1, &prompt(1, 30)).0, answer(&prompt(1, 30), 3));
-    drop(holder);
+    assert!(other.open_tiers(&options).is_err(), "the directory is locked");
+    assert_eq!(other.tier_stats().map(|stats| (stats.host.max_blocks, stats.disk.max_blocks)), Some((8, 0)));
+    assert_eq!(run_one(&mut other, 1, &prompt(1, 30)).0, expected_output(&prompt(1, 30), 3));
+    drop(dir_owner);
 }

@@ -1,156 +1,156 @@
-//! What the queue asks a desk: whether there is room, why not, and what a waiting request would have to compute.
-//!
-//! Called by [`crate::core::dispatch`] and the shard. Decides nothing and counts nothing. Pure.
+//! Capacity queries and prefill time estimates for queued requests. None of them reserves anything.
 
-use crate::workers::prefix_hits::Hits;
+use crate::workers::prefix_hits::PrefixHits;
 use std::time::Duration;
 
 use starling_ids::WorkerId;
-use starling_kv::index::Holder;
+use starling_kv::index::CacheOwner;
 use starling_kv::index::Overlap;
 
-use crate::workers::offloaded_hits::Below;
+use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::table::Slot;
-use crate::policy::Question;
-use crate::workers::admission::HeldBack;
+use crate::policy::ScoringContext;
+use crate::workers::admission::QueueReason;
 use crate::workers::admission::best_effort_limit;
-use crate::request::Ask;
-use super::Desk;
-use crate::request::Ticket;
+use crate::request::SchedulingRequest;
+use super::ModelRouter;
+use crate::request::ReservationId;
 
-/// Who would take requests of one kind now: of those that may have them, how many KV blocks each would take; see
-/// [`Desk::takers`]. Worked out once, as all workers are gone through for it.
+/// The KV blocks each worker can offer to a request. Computing this scans all workers, so requests
+/// with equal constraints share it.
 #[derive(Debug, Default)]
-pub struct Takers {
-    /// By slot; less than none where none would be taken.
-    left: Vec<f64>,
-    /// The same of those alone that decode, where some do not.
-    decode: Vec<f64>,
+pub struct AvailableBlocks {
+    /// Indexed by slot; negative for unavailable workers.
+    free_blocks: Vec<f64>,
+    /// `free_blocks` restricted to workers that decode; empty if all workers are aggregated.
+    decode_free_blocks: Vec<f64>,
 }
 
 
 
-impl Desk {
-    /// Whether some worker has room for one more request. Always, without rooms.
+impl ModelRouter {
+    /// Returns whether any worker is below the admission thresholds. Always true without
+    /// thresholds.
     #[must_use]
-    pub fn has_room(&self, now: Duration) -> bool {
-        self.gate.has_room(&self.fleet, now)
+    pub fn has_capacity(&self, now: Duration) -> bool {
+        self.eligibility.has_capacity(&self.workers, now)
     }
 
-    /// Whether some worker that may have a request has room for it.
-    pub fn has_room_for(&mut self, ask: &Ask<'_>, now: Duration) -> bool {
-        self.list(ask, 0, now);
+    /// Returns whether an eligible worker has capacity for the request.
+    pub fn has_capacity_for(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> bool {
+        self.collect_available(request, 0, now);
         !self.eligible.is_empty()
     }
 
-    /// Whether an eligible worker can run the request and still keep headroom for new arrivals: a quarter of its
-    /// sequence slots and KV blocks, and less than one step of queued prefill.
-    pub fn has_spare_capacity(&mut self, ask: &Ask<'_>, now: Duration) -> bool {
-        self.list(ask, 0, now);
+    /// Whether an eligible worker can run the request and still keep headroom for new arrivals: a
+    /// quarter of its sequence slots and KV blocks, and less than one step of queued prefill.
+    pub fn has_spare_capacity(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> bool {
+        self.collect_available(request, 0, now);
         self.eligible.iter().any(|&slot| {
-            let limits = self.fleet.places[slot];
-            self.fleet.in_flight(slot).saturating_add(ask.choices.max(1)) <= best_effort_limit(limits.sequences)
-                && self.fleet.queued_tokens(slot) < u64::from(limits.step_tokens)
-                && (limits.blocks == 0 || self.fleet.blocks(slot) <= u64::from(best_effort_limit(limits.blocks)))
+            let limits = self.workers.limits[slot];
+            self.workers.in_flight(slot).saturating_add(request.num_choices.max(1)) <= best_effort_limit(limits.max_num_seqs)
+                && self.workers.queued_tokens(slot) < u64::from(limits.max_num_batched_tokens)
+                && (limits.kv_blocks == 0 || self.workers.used_blocks(slot) <= u64::from(best_effort_limit(limits.kv_blocks)))
         })
     }
 
-    /// Whether some worker may have a request at all, with room or without: one that has not failed it.
-    pub fn anyone_for(&mut self, ask: &Ask<'_>) -> bool {
-        let Self { fleet, hits, below, policy, eligible, .. } = self;
-        let ask = Ask { exclude: ask.failed, ..*ask };
+    /// Returns whether any worker passes the filters and has not failed the request, regardless of
+    /// capacity.
+    pub fn has_eligible_worker(&mut self, request: &SchedulingRequest<'_>) -> bool {
+        let Self { workers, hits, offloaded, policy, eligible, .. } = self;
+        let request = SchedulingRequest { exclude: request.failed, ..*request };
         eligible.clear();
-        eligible.extend((0..fleet.width()).filter(|slot| fleet.life(*slot).is_some()));
-        policy.allow(&Question { ask: &ask, fleet, hits, below, draw: 0 }, eligible);
+        eligible.extend((0..workers.num_slots()).filter(|slot| workers.identity(*slot).is_some()));
+        policy.apply_hard_filters(&ScoringContext { request: &request, workers, hits, offloaded, seed: 0 }, eligible);
         !eligible.is_empty()
     }
 
-    /// Why a request waits that was just refused a decision: what most workers lack when none has room for anybody.
+    /// Returns why a request could not be routed. If all workers are saturated, this is their most
+    /// common bottleneck.
     #[must_use]
-    pub fn held_back(&self) -> HeldBack {
-        self.gate.held_back(&self.fleet).unwrap_or(HeldBack::Elsewhere)
+    pub fn queue_reason(&self) -> QueueReason {
+        self.eligibility.queue_reason(&self.workers).unwrap_or(QueueReason::NoEligibleWorker)
     }
 
-    /// Who takes requests of this one's kind now.
-    pub fn takers(&mut self, ask: &Ask<'_>, now: Duration) -> Takers {
-        self.list_allowed(ask, 0, now);
-        let mut takers = Takers::default();
-        self.gate.left(ask, &self.fleet, &self.eligible, now, &mut takers.left);
-        if self.fleet.has_specialists() {
-            let decodes = |slot: Slot| self.fleet.places[slot].role.decodes();
-            let of = |(slot, left): (Slot, &f64)| if decodes(slot) { *left } else { -1.0 };
-            takers.decode = takers.left.iter().enumerate().map(of).collect();
+    /// Returns the KV blocks available to requests with these constraints.
+    pub fn available_blocks(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> AvailableBlocks {
+        self.collect_eligible(request, 0, now);
+        let mut available = AvailableBlocks::default();
+        self.eligibility.available_blocks(request, &self.workers, &self.eligible, now, &mut available.free_blocks);
+        if self.workers.has_dedicated_roles() {
+            let decodes = |slot: Slot| self.workers.limits[slot].role.can_decode();
+            let decode_only = |(slot, free_blocks): (Slot, &f64)| if decodes(slot) { *free_blocks } else { -1.0 };
+            available.decode_free_blocks = available.free_blocks.iter().enumerate().map(decode_only).collect();
         }
-        takers
+        available
     }
 
-    /// What the prefix index says of a prompt, by worker.
-    pub fn hits_of(&mut self, overlaps: &[Overlap], who: impl Fn(Holder) -> Option<WorkerId>) -> Hits {
-        let found = self.found(overlaps, who);
-        // Slots are far fewer.
-        let short = |slot: Slot| u32::try_from(slot).unwrap_or(u32::MAX);
-        let hits = found.iter().map(|(slot, depth)| (short(*slot), *depth)).collect();
-        let below = self.below.drain(..).enumerate().filter(|(_, below)| below.any());
-        let below = below.map(|(slot, below)| (short(slot), below)).collect();
-        self.found = found;
-        Hits { hits, below }
+    /// Converts prefix index results to per-slot hits.
+    pub fn snapshot_hits(&mut self, overlaps: &[Overlap], resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>) -> PrefixHits {
+        let slot_hits = self.resolve_overlaps(overlaps, resolve_owner);
+        let narrow = |slot: Slot| u32::try_from(slot).unwrap_or(u32::MAX);
+        let device = slot_hits.iter().map(|(slot, depth)| (narrow(*slot), *depth)).collect();
+        let offloaded = self.offloaded.drain(..).enumerate().filter(|(_, offloaded)| offloaded.has_blocks());
+        let offloaded = offloaded.map(|(slot, offloaded)| (narrow(slot), offloaded)).collect();
+        self.slot_hits = slot_hits;
+        PrefixHits { device, offloaded }
     }
 
-    /// How long a request's prompt would be computed, or loaded, at the worker that has least to do for it among those that take it.
-    /// `None` when there is none.
-    pub fn prefill_among(&mut self, takers: &Takers, ask: &Ask<'_>, held: &Hits) -> Option<Duration> {
-        let mut found = std::mem::take(&mut self.found);
-        found.clear();
-        found.extend(held.hits.iter().map(|(slot, depth)| (*slot as Slot, *depth)));
-        if !held.below.is_empty() {
-            self.below.resize(self.fleet.width(), Below::default());
-            for (slot, below) in &held.below {
-                if let Some(place) = self.below.get_mut(*slot as Slot) {
-                    *place = *below;
+    /// Returns the shortest prefill plus onboarding time among available workers, or `None` if the
+    /// prompt fits on none.
+    pub fn min_prefill_time(&mut self, available: &AvailableBlocks, request: &SchedulingRequest<'_>, snapshot: &PrefixHits) -> Option<Duration> {
+        let mut slot_hits = std::mem::take(&mut self.slot_hits);
+        slot_hits.clear();
+        slot_hits.extend(snapshot.device.iter().map(|(slot, depth)| (*slot as Slot, *depth)));
+        if !snapshot.offloaded.is_empty() {
+            self.offloaded.resize(self.workers.num_slots(), OffloadedHits::default());
+            for (slot, offloaded) in &snapshot.offloaded {
+                if let Some(entry) = self.offloaded.get_mut(*slot as Slot) {
+                    *entry = *offloaded;
                 }
             }
         }
-        self.note_hits(ask, &found);
-        let question = Question { ask, fleet: &self.fleet, hits: &self.hits, below: &self.below, draw: 0 };
-        let least = [&takers.decode, &takers.left].into_iter().find_map(|left| least(&question, left));
-        self.forget_hits(&found);
-        self.below.clear();
-        self.found = found;
-        Duration::try_from_secs_f64(least? / 1e3).ok()
+        self.set_hits(request, &slot_hits);
+        let ctx = ScoringContext { request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed: 0 };
+        let min_ms = [&available.decode_free_blocks, &available.free_blocks].into_iter().find_map(|free_blocks| min_prefill_ms(&ctx, free_blocks));
+        self.clear_hits(&slot_hits);
+        self.offloaded.clear();
+        self.slot_hits = slot_hits;
+        Duration::try_from_secs_f64(min_ms? / 1e3).ok()
     }
 
-    /// The same among all workers, whether they would take it or not.
-    pub fn prefill_expected(
+    /// Like [`Self::min_prefill_time`], but over all workers regardless of capacity.
+    pub fn estimate_prefill_time(
         &mut self,
-        ask: &Ask<'_>,
+        request: &SchedulingRequest<'_>,
         overlaps: &[Overlap],
-        who: impl Fn(Holder) -> Option<WorkerId>,
+        resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
     ) -> Option<Duration> {
-        let there = |slot| if self.fleet.life(slot).is_some() { f64::INFINITY } else { -1.0 };
-        let left = (0..self.fleet.width()).map(there).collect();
-        let held = self.hits_of(overlaps, who);
-        self.prefill_among(&Takers { left, decode: Vec::new() }, ask, &held)
+        let unlimited = |slot| if self.workers.identity(slot).is_some() { f64::INFINITY } else { -1.0 };
+        let free_blocks = (0..self.workers.num_slots()).map(unlimited).collect();
+        let snapshot = self.snapshot_hits(overlaps, resolve_owner);
+        self.min_prefill_time(&AvailableBlocks { free_blocks, decode_free_blocks: Vec::new() }, request, &snapshot)
     }
 
-    /// How long the request waited in the queue before it was decided and what for, for its receipt.
-    pub fn waited(&mut self, ticket: Ticket, time: Duration, held_back: HeldBack) {
-        self.receipts.waited(ticket, time, held_back.label());
+    /// Adds the queue time and its cause to the decision record.
+    pub fn record_queue_time(&mut self, reservation: ReservationId, time: Duration, queue_reason: QueueReason) {
+        self.decision_log.record_queue_time(reservation, time, queue_reason.label());
     }
 }
 
-/// Milliseconds until what the least burdened worker lacks of a prompt is there, among those with so many blocks left for it.
-fn least(question: &Question<'_>, left: &[f64]) -> Option<f64> {
-    let Question { ask, fleet, hits, below, .. } = question;
-    let (tokens, block) = (f64::from(ask.prompt_tokens), f64::from(ask.block_tokens));
-    let computed = fleet.columns.least(left, hits, tokens, block);
-    // Loading only ever saves, so the few that would load something are looked at besides.
-    let loads = |(slot, below): (Slot, &Below)| {
-        let fits = below.any() && f64::from(question.missed_tokens(slot)) <= left.get(slot)? * block;
-        let rate = fleet.rates[slot].prefill_ms_per_token;
-        fits.then(|| f64::from(question.computed_tokens(slot)) * rate + question.load(slot).ms)
+/// Returns the shortest prefill plus onboarding time among workers with enough free blocks.
+fn min_prefill_ms(ctx: &ScoringContext<'_>, free_blocks: &[f64]) -> Option<f64> {
+    let ScoringContext { request, workers, hits, offloaded, .. } = ctx;
+    let (tokens, block_size) = (f64::from(request.prompt_tokens), f64::from(request.block_size));
+    let compute_only_ms = workers.columns.min_prefill_ms(free_blocks, hits, tokens, block_size);
+    // Onboarding can only lower the time, so the few workers with offloaded hits get a second pass.
+    let with_onboarding_ms = |(slot, offloaded): (Slot, &OffloadedHits)| {
+        let fits = offloaded.has_blocks() && f64::from(ctx.uncached_tokens(slot)) <= free_blocks.get(slot)? * block_size;
+        let rate = workers.rates[slot].prefill_ms_per_token;
+        fits.then(|| f64::from(ctx.prefill_tokens(slot)) * rate + ctx.onboard_plan(slot).duration_ms)
     };
-    let least = below.iter().enumerate().filter_map(loads).fold(computed, f64::min);
-    least.is_finite().then_some(least)
+    let min_ms = offloaded.iter().enumerate().filter_map(with_onboarding_ms).fold(compute_only_ms, f64::min);
+    min_ms.is_finite().then_some(min_ms)
 }
 
 #[cfg(test)]
@@ -160,69 +160,70 @@ mod tests {
     use starling_ids::NodeId;
 
     use super::*;
-    use crate::workers::table::Heard;
-    use crate::workers::table::Places;
-    use crate::workers::table::Standing;
+    use crate::workers::table::ReportedLoad;
+    use crate::workers::table::WorkerLimits;
+    use crate::workers::table::WorkerHealth;
     use crate::policy::PolicyConfig;
-    use crate::workers::admission::Rooms;
-    use starling_protocol::disagg::Role;
-    use starling_protocol::load::Rates;
+    use crate::workers::admission::AdmissionThresholds;
+    use starling_protocol::disagg::WorkerRole;
+    use starling_protocol::load::StepRates;
     use starling_protocol::load::TierRates;
 
     const NOW: Duration = Duration::from_secs(9);
 
-    /// A worker's batch, queue, free blocks, what it is for, its speed, and the prompt's blocks on its device and in its host's memory.
-    type Made = (u32, u64, u32, u8, u32, u32, u32);
+    /// Running sequences, queued tokens, free blocks, role, prefill ms per token, device hits and
+    /// host hits.
+    type WorkerSpec = (u32, u64, u32, u8, u32, u32, u32);
 
-    fn desk(made: &[Made]) -> Desk {
-        let mut desk = Desk::new(PolicyConfig::default().build().expect("composed"), 1).with_rooms(Rooms::default());
-        for (at, (running, queued, free, role, speed, ..)) in made.iter().enumerate() {
-            let worker = WorkerId { node: NodeId::new("n").expect("name"), index: at as u16 };
-            let role = [Role::Both, Role::Both, Role::Decode, Role::Prefill][usize::from(*role)];
-            let places = Places { sequences: 8, waiting: 4, step_tokens: 512, blocks: 1_000, role };
-            desk.seat(&worker, Incarnation(1), places, Standing::Sound);
-            let heard = Heard {
+    fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
+        let mut router = ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1).with_thresholds(AdmissionThresholds::default());
+        for (index, (running, queued, free, role, speed, ..)) in specs.iter().enumerate() {
+            let worker = WorkerId { node: NodeId::new("n").expect("name"), index: index as u16 };
+            let role = [WorkerRole::Both, WorkerRole::Both, WorkerRole::Decode, WorkerRole::Prefill][usize::from(*role)];
+            let limits = WorkerLimits { max_num_seqs: 8, max_waiting: 4, max_num_batched_tokens: 512, kv_blocks: 1_000, role };
+            router.add_worker(&worker, Incarnation(1), limits, WorkerHealth::Healthy);
+            let report = ReportedLoad {
                 running: *running,
                 prefill_tokens: *queued,
                 blocks_pinned: 1_089 - free,
-                rates: Some(Rates { prefill_ms_per_token: f64::from(*speed), ..Rates::default() }),
+                rates: Some(StepRates { prefill_ms_per_token: f64::from(*speed), ..StepRates::default() }),
                 tiers: Some(TierRates { host_ms: 1.0, disk_ms: 1.0, ..TierRates::default() }),
-                ..Heard::default()
+                ..ReportedLoad::default()
             };
-            desk.hear(&worker, Incarnation(1), heard);
+            router.update_load(&worker, Incarnation(1), report);
         }
-        desk
+        router
     }
 
-    /// Worker by worker, with the list of a decision.
-    fn plainly(desk: &mut Desk, ask: &Ask<'_>) -> Option<f64> {
-        desk.list(ask, 0, NOW);
-        let question = Question { ask, fleet: &desk.fleet, hits: &desk.hits, below: &desk.below, draw: 0 };
+    /// Scalar reference implementation.
+    fn reference_min_prefill_ms(router: &mut ModelRouter, request: &SchedulingRequest<'_>) -> Option<f64> {
+        router.collect_available(request, 0, NOW);
+        let ctx = ScoringContext { request, workers: &router.workers, hits: &router.hits, offloaded: &router.offloaded, seed: 0 };
         let ms = |slot: &Slot| {
-            let rate = desk.fleet.rates[*slot].prefill_ms_per_token;
-            f64::from(question.computed_tokens(*slot)) * rate + question.load(*slot).ms
+            let rate = router.workers.rates[*slot].prefill_ms_per_token;
+            f64::from(ctx.prefill_tokens(*slot)) * rate + ctx.onboard_plan(*slot).duration_ms
         };
-        desk.eligible.iter().map(ms).min_by(f64::total_cmp)
+        router.eligible.iter().map(ms).min_by(f64::total_cmp)
     }
 
     proptest! {
         #[test]
-        fn the_least_to_do_is_that_of_those_that_a_decision_would_list(
-            made in prop::collection::vec(
+        fn min_prefill_time_matches_reference(
+            specs in prop::collection::vec(
                 (0u32..14, 0u64..2_000, 0u32..120, 0u8..4, 1u32..4, 0u32..60, 0u32..60), 1..40),
-            (prompt_tokens, choices, overdue) in (1u32..1_500, 1u32..3, any::<bool>()),
+            (prompt_tokens, num_choices, overdue) in (1u32..1_500, 1u32..3, any::<bool>()),
         ) {
-            let mut desk = desk(&made);
-            let hits: Vec<(Slot, u32)> = made.iter().enumerate().map(|(at, made)| (at, made.5)).collect();
-            let ask = Ask { prompt_tokens, choices, overdue, ..Ask::default() };
-            desk.note_hits(&ask, &hits);
-            desk.below = made.iter().map(|made| Below { device: made.5, host: made.6, disk: 0 }).collect();
-            let expected = plainly(&mut desk, &ask);
-            let takers = desk.takers(&ask, NOW);
-            let question = Question { ask: &ask, fleet: &desk.fleet, hits: &desk.hits, below: &desk.below, draw: 0 };
-            let got = [&takers.decode, &takers.left].into_iter().find_map(|left| least(&question, left));
-            match (got, expected) {
-                (Some(got), Some(expected)) => prop_assert!((got - expected).abs() < 1e-6, "{got} or {expected}"),
+            let mut router = new_router(&specs);
+            let hits: Vec<(Slot, u32)> = specs.iter().enumerate().map(|(index, spec)| (index, spec.5)).collect();
+            let request = SchedulingRequest { prompt_tokens, num_choices, overdue, ..SchedulingRequest::default() };
+            router.set_hits(&request, &hits);
+            router.offloaded = specs.iter().map(|spec| OffloadedHits { device: spec.5, host: spec.6, disk: 0 }).collect();
+            let expected = reference_min_prefill_ms(&mut router, &request);
+            let available = router.available_blocks(&request, NOW);
+            let ctx = ScoringContext { request: &request, workers: &router.workers, hits: &router.hits, offloaded: &router.offloaded, seed: 0 };
+            let actual = [&available.decode_free_blocks, &available.free_blocks].into_iter().find_map(|free_blocks| min_prefill_ms(&ctx, free_blocks));
+            match (actual, expected) {
+                (Some(actual), Some(expected)) => prop_assert!((actual - expected).abs() < 1e-6, "got {actual}, expected {expected}"),
                 other => prop_assert!(other.0.is_none() && other.1.is_none(), "{other:?}"),
             }
         }

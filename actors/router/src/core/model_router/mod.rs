@@ -1,9 +1,8 @@
-//! One model's decisions: choose a worker and count the request there in a single step.
+//! Worker selection and load accounting for one model version.
 //!
-//! Called by the router shard, which holds a [`Desk`] behind a lock for some microseconds per request, and by the
-//! cluster simulator. Choice and count are one step, so requests that arrive together see each other. A reservation
-//! is counted until [`Desk::release`]; a worker that left or began a new life takes its own with it, and the late end of a
-//! request there changes nothing. Never: I/O, a clock. Bounds: one entry per reservation held.
+//! Selection and reservation are one step, so each request in a burst sees the load of the previous
+//! ones. A reservation lasts until [`ModelRouter::release`] or until its worker leaves or restarts;
+//! later events for it are ignored.
 
 mod reservations;
 mod capacity;
@@ -16,418 +15,418 @@ use std::time::Duration;
 use starling_ids::Incarnation;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
-use starling_kv::index::Holder;
+use starling_kv::index::CacheOwner;
 use starling_kv::index::Overlap;
 
-pub use capacity::Takers;
+pub use capacity::AvailableBlocks;
 
-use crate::request::Ask;
-use super::decision::Decision;
-use crate::request::Ticket;
-use crate::workers::offloaded_hits::Below;
-use crate::workers::circuit_breaker::State;
-use crate::workers::cost_columns::Lanes;
-use crate::workers::table::Fleet;
-use crate::workers::table::Places;
+use crate::request::SchedulingRequest;
+use super::decision::RoutingDecision;
+use crate::request::ReservationId;
+use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::circuit_breaker::BreakerState;
+use crate::workers::cost_columns::OwnerSlotCache;
+use crate::workers::table::WorkerTable;
+use crate::workers::table::WorkerLimits;
 use crate::workers::table::Slot;
-use crate::workers::table::Standing;
-use crate::workers::eligibility::Gate;
-use crate::workers::inflight_prefixes::Overlay;
-use crate::policy::Choice;
-use crate::policy::Cost;
+use crate::workers::table::WorkerHealth;
+use crate::workers::eligibility::Eligibility;
+use crate::workers::inflight_prefixes::InflightPrefixes;
+use crate::policy::Selection;
+use crate::policy::LatencyScorer;
 use crate::policy::Policy;
-use crate::policy::Question;
-use crate::policy::Scratch;
+use crate::policy::ScoringContext;
+use crate::policy::ScoringBuffers;
 use crate::hash::mix;
-use crate::workers::admission::Rooms;
-use crate::workers::rebalance::Balance;
-use crate::explain::decision_log::Head;
-use crate::explain::decision_log::Receipts;
-use crate::explain::decision_log::Seen;
-use crate::explain::regret::Oracle;
-use crate::explain::regret::Regret;
-use crate::explain::regret::SHARE;
-use crate::explain::regret::Work;
+use crate::workers::admission::AdmissionThresholds;
+use crate::workers::rebalance::Rebalancer;
+use crate::explain::decision_log::DecisionHeader;
+use crate::explain::decision_log::DecisionLog;
+use crate::explain::decision_log::CandidateSnapshot;
+use crate::explain::regret::RegretEstimator;
+use crate::explain::regret::RegretStats;
+use crate::explain::regret::SAMPLE_INTERVAL;
+use crate::explain::regret::PrefillWork;
 use crate::disagg;
 use crate::tenant_slots::TenantSlots;
-use reservations::Held;
-use reservations::Recent;
+use reservations::Reservation;
+use reservations::UnreportedReservation;
 use starling_protocol::constraints::Labels;
-use starling_protocol::decision::CANDIDATES_MAX;
-use starling_protocol::decision::Lower;
-use starling_protocol::decision::Outcome;
-use starling_protocol::decision::Receipt;
+use starling_protocol::decision::MAX_RECORDED_CANDIDATES;
+use starling_protocol::decision::OffloadEstimate;
+use starling_protocol::decision::RequestOutcome;
+use starling_protocol::decision::DecisionRecord;
 
-/// Answer tokens assumed before any answer has ended.
-const ANSWER_PRIOR: f64 = 128.0;
-/// Weight of one ended answer in the running mean.
-const ANSWER_PACE: f64 = 0.02;
+/// The assumed output length until a request completes.
+const INITIAL_OUTPUT_TOKENS: f64 = 128.0;
+const OUTPUT_EWMA_ALPHA: f64 = 0.02;
 
-/// See the module.
+/// Selects workers for one model version and tracks the load reserved on them.
 #[derive(Debug)]
-pub struct Desk {
-    fleet: Fleet,
+pub struct ModelRouter {
+    workers: WorkerTable,
     policy: Policy,
-    /// It goes by time.
-    by_ms: bool,
-    held: HashMap<Ticket, Held>,
-    /// Oldest first, by slot.
-    recent: Vec<VecDeque<Recent>>,
+    uses_latency_cost: bool,
+    reservations: HashMap<ReservationId, Reservation>,
+    /// Reservations not yet included in a load report, per slot and oldest first.
+    unreported: Vec<VecDeque<UnreportedReservation>>,
     hits: Vec<u32>,
-    lanes: Lanes,
-    found: Vec<(Slot, u32)>,
-    /// What a decision under way finds on slower tiers, by slot; empty when there is nothing.
-    below: Vec<Below>,
-    overlay: Overlay,
-    /// What the overlay adds to the hits of a decision under way: the slot, and what it has by its worker's own word.
-    expected: Vec<(Slot, u32)>,
+    owner_slots: OwnerSlotCache,
+    slot_hits: Vec<(Slot, u32)>,
+    /// Offload-tier hits of the current request, per slot; empty if there are none.
+    offloaded: Vec<OffloadedHits>,
+    inflight: InflightPrefixes,
+    /// The previous values of the `hits` entries that in-flight prefixes raised.
+    indexed_hits: Vec<(Slot, u32)>,
     eligible: Vec<Slot>,
-    scratch: Scratch,
-    /// Candidates of one receipt.
-    shown: Vec<(Slot, f64)>,
-    receipts: Receipts,
-    gate: Gate,
+    scratch: ScoringBuffers,
+    /// Slots and costs for the current decision record.
+    top_candidates: Vec<(Slot, f64)>,
+    decision_log: DecisionLog,
+    eligibility: Eligibility,
     tenant_slots: TenantSlots,
-    oracle: Oracle,
-    balance: Balance,
-    decisions: u64,
+    regret_estimator: RegretEstimator,
+    rebalancer: Rebalancer,
+    num_decisions: u64,
     seed: u64,
-    answer_mean: f64,
+    mean_output_tokens: f64,
 }
 
-impl Desk {
-    /// A desk without workers. Desks of different seeds break first ties differently.
+impl ModelRouter {
+    /// Creates a router with no workers. `seed` breaks ties.
     #[must_use]
     pub fn new(policy: Policy, seed: u64) -> Self {
-        let by_ms = policy.scorers.iter().any(|(_, scorer)| scorer.name() == "latency");
+        let uses_latency_cost = policy.scorers.iter().any(|(_, scorer)| scorer.name() == "latency");
         Self {
-            fleet: Fleet::default(),
+            workers: WorkerTable::default(),
             policy,
-            by_ms,
-            held: HashMap::new(),
-            recent: Vec::new(),
+            uses_latency_cost,
+            reservations: HashMap::new(),
+            unreported: Vec::new(),
             hits: Vec::new(),
-            lanes: Lanes::default(),
-            found: Vec::new(),
-            below: Vec::new(),
-            overlay: Overlay::default(),
-            expected: Vec::new(),
+            owner_slots: OwnerSlotCache::default(),
+            slot_hits: Vec::new(),
+            offloaded: Vec::new(),
+            inflight: InflightPrefixes::default(),
+            indexed_hits: Vec::new(),
             eligible: Vec::new(),
-            scratch: Scratch::default(),
-            shown: Vec::new(),
-            receipts: Receipts::default(),
-            gate: Gate::default(),
+            scratch: ScoringBuffers::default(),
+            top_candidates: Vec::new(),
+            decision_log: DecisionLog::default(),
+            eligibility: Eligibility::default(),
             tenant_slots: TenantSlots::default(),
-            oracle: Oracle::default(),
-            balance: Balance::default(),
-            decisions: 0,
+            regret_estimator: RegretEstimator::default(),
+            rebalancer: Rebalancer::default(),
+            num_decisions: 0,
             seed,
-            answer_mean: ANSWER_PRIOR,
+            mean_output_tokens: INITIAL_OUTPUT_TOKENS,
         }
     }
 
-    /// Decides nothing while every worker is taken by these bounds.
+    /// Enables admission control: no worker is selected while all exceed `thresholds`.
     #[must_use]
-    pub fn with_rooms(mut self, rooms: Rooms) -> Self {
-        self.fleet.hold_back(rooms, 1);
+    pub fn with_thresholds(mut self, thresholds: AdmissionThresholds) -> Self {
+        self.workers.set_thresholds(thresholds, 1);
         self
     }
 
-    /// How long an answer of at most so many tokens usually is.
+    /// Returns the EWMA of output lengths, capped at `max_tokens`.
     #[must_use]
-    pub fn answer_expected(&self, tokens_max: u32) -> f64 {
-        self.answer_mean.min(f64::from(tokens_max.max(1)))
+    pub fn expected_output_tokens(&self, max_tokens: u32) -> f64 {
+        self.mean_output_tokens.min(f64::from(max_tokens.max(1)))
     }
 
-    /// What it knows of the workers.
+    /// Returns the worker table.
     #[must_use]
-    pub fn fleet(&self) -> &Fleet {
-        &self.fleet
+    pub fn workers(&self) -> &WorkerTable {
+        &self.workers
     }
 
-    /// Reservations held.
+    /// Returns the number of active reservations.
     #[must_use]
-    pub fn reservations(&self) -> usize {
-        self.held.len()
+    pub fn num_reservations(&self) -> usize {
+        self.reservations.len()
     }
 
-    /// A worker is there, in this life, with these bounds.
-    pub fn seat(&mut self, worker: &WorkerId, incarnation: Incarnation, places: Places, standing: Standing) -> Slot {
-        let before = self.fleet.slot(worker).and_then(|slot| self.fleet.life(slot)).map(|(_, life)| *life);
-        if before.is_some_and(|life| life != incarnation) {
-            self.vacate(worker);
+    /// Adds or updates a worker. A new incarnation drops the state of the previous one.
+    pub fn add_worker(&mut self, worker: &WorkerId, incarnation: Incarnation, limits: WorkerLimits, health: WorkerHealth) -> Slot {
+        let previous = self.workers.slot(worker).and_then(|slot| self.workers.identity(slot)).map(|(_, incarnation)| *incarnation);
+        if previous.is_some_and(|previous| previous != incarnation) {
+            self.remove_worker(worker);
         }
-        let known = before == Some(incarnation);
-        if !known {
-            self.lanes.clear();
+        let is_registered = previous == Some(incarnation);
+        if !is_registered {
+            self.owner_slots.clear();
         }
-        let slot = self.fleet.seat(worker, incarnation, places);
-        self.fleet.standing[slot] = standing;
-        if self.recent.len() < self.fleet.width() {
-            self.recent.resize_with(self.fleet.width(), VecDeque::new);
-            self.hits.resize(self.fleet.width(), 0);
-            self.gate.widen(self.fleet.width());
+        let slot = self.workers.insert(worker, incarnation, limits);
+        self.workers.health[slot] = health;
+        if self.unreported.len() < self.workers.num_slots() {
+            self.unreported.resize_with(self.workers.num_slots(), VecDeque::new);
+            self.hits.resize(self.workers.num_slots(), 0);
+            self.eligibility.resize(self.workers.num_slots());
         }
         slot
     }
 
-    /// Gives a worker its labels; without them it has none.
+    /// Replaces a worker's labels.
     pub fn set_labels(&mut self, worker: &WorkerId, labels: &Arc<Labels>) {
-        if let Some(slot) = self.fleet.slot(worker) {
-            self.fleet.set_labels(slot, labels);
+        if let Some(slot) = self.workers.slot(worker) {
+            self.workers.set_labels(slot, labels);
         }
     }
 
-    /// Whether a worker may be chosen, as the directory and its silence say.
-    pub fn set_standing(&mut self, worker: &WorkerId, standing: Standing) {
-        if let Some(slot) = self.fleet.slot(worker) {
-            self.fleet.standing[slot] = standing;
+    /// Sets a worker's health. Unknown workers are ignored.
+    pub fn set_health(&mut self, worker: &WorkerId, health: WorkerHealth) {
+        if let Some(slot) = self.workers.slot(worker) {
+            self.workers.health[slot] = health;
         }
     }
 
-    /// Chooses a worker and counts the request there. `hits` are the workers that hold leading blocks of the prompt.
-    /// `None` when no worker is left, or all are taken.
-    pub fn decide(&mut self, ask: &Ask<'_>, hits: &[(Slot, u32)], now: Duration) -> Option<Decision> {
-        let ask = Ask { answer_expected: self.answer_expected(ask.answer_tokens_max), ..*ask };
-        self.gate.learn(&ask, &mut self.fleet, now);
-        self.note_hits(&ask, hits);
-        let draw = mix(self.seed, self.decisions);
-        self.list(&ask, draw, now);
-        let question = Question { ask: &ask, fleet: &self.fleet, hits: &self.hits, below: &self.below, draw };
-        let choice = self.policy.choose(&question, &self.eligible, &mut self.scratch);
-        let joint = choice.map(|choice| self.join(&ask, choice, draw));
-        let decision = choice.zip(joint).and_then(|(choice, (slot, source))| {
-            self.write_down(&ask, choice, source.is_some(), now, draw);
-            self.reserve(&ask, Choice { slot, ..choice }, source, now)
+    /// Selects a worker and reserves capacity on it. `hits` lists cached prefix lengths in blocks.
+    /// Returns `None` if all workers are excluded or saturated.
+    pub fn select_worker(&mut self, request: &SchedulingRequest<'_>, hits: &[(Slot, u32)], now: Duration) -> Option<RoutingDecision> {
+        let request = SchedulingRequest { expected_output_tokens: self.expected_output_tokens(request.max_output_tokens), ..*request };
+        self.eligibility.record_exclusions(&request, &mut self.workers, now);
+        self.set_hits(&request, hits);
+        let seed = mix(self.seed, self.num_decisions);
+        self.collect_available(&request, seed, now);
+        let ctx = ScoringContext { request: &request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed };
+        let selection = self.policy.select(&ctx, &self.eligible, &mut self.scratch);
+        let placement = selection.map(|selection| self.plan_kv_source(&request, selection, seed));
+        let decision = selection.zip(placement).and_then(|(selection, (slot, source))| {
+            self.log_decision(&request, selection, source.is_some(), now, seed);
+            self.reserve(&request, Selection { slot, ..selection }, source, now)
         });
-        if let Some(Decision { ticket, worker, source: Some(source), .. }) = &decision {
-            self.receipts.fed(*ticket, worker.clone(), source.clone());
+        if let Some(RoutingDecision { reservation, worker, source: Some(source), .. }) = &decision {
+            self.decision_log.record_kv_source(*reservation, worker.clone(), source.clone());
         }
-        self.forget_hits(hits);
+        self.clear_hits(hits);
         decision
     }
 
-    /// For a decision: who holds how much of the prompt, and will.
-    fn note_hits(&mut self, ask: &Ask<'_>, hits: &[(Slot, u32)]) {
+    /// Fills `self.hits` with the indexed and in-flight hits of the current request.
+    fn set_hits(&mut self, request: &SchedulingRequest<'_>, hits: &[(Slot, u32)]) {
         for (slot, depth) in hits {
             if let Some(hit) = self.hits.get_mut(*slot) {
-                // Ranks of one worker: the best of them counts.
+                // A worker with several ranks counts its best hit.
                 *hit = (*hit).max(*depth);
             }
         }
-        if self.by_ms {
-            self.foresee(ask);
+        if self.uses_latency_cost {
+            self.add_inflight_hits(request);
         }
     }
 
-    fn forget_hits(&mut self, hits: &[(Slot, u32)]) {
+    fn clear_hits(&mut self, hits: &[(Slot, u32)]) {
         if hits.len() * 4 > self.hits.len() {
             self.hits.fill(0);
-            return self.expected.clear();
+            return self.indexed_hits.clear();
         }
-        for (slot, _) in hits.iter().chain(&self.expected) {
+        for (slot, _) in hits.iter().chain(&self.indexed_hits) {
             if let Some(hit) = self.hits.get_mut(*slot) {
                 *hit = 0;
             }
         }
-        self.expected.clear();
+        self.indexed_hits.clear();
     }
 
-    /// Adds to the hits what requests that run will leave behind where they run.
-    fn foresee(&mut self, ask: &Ask<'_>) {
-        let Self { overlay, hits, expected, fleet, .. } = self;
-        let step = |slot: Slot| fleet.places[slot].step_tokens.div_ceil(ask.block_tokens.max(1)) as usize;
-        overlay.find(ask.hashes, step, |slot, depth| {
+    /// Counts the prefixes that running requests are about to cache as hits.
+    fn add_inflight_hits(&mut self, request: &SchedulingRequest<'_>) {
+        let Self { inflight, hits, indexed_hits, workers, .. } = self;
+        let blocks_per_step = |slot: Slot| workers.limits[slot].max_num_batched_tokens.div_ceil(request.block_size.max(1)) as usize;
+        inflight.for_each_hit(request.hashes, blocks_per_step, |slot, depth| {
             if let Some(hit) = hits.get_mut(slot)
                 && *hit < depth
             {
-                expected.push((slot, std::mem::replace(hit, depth)));
+                indexed_hits.push((slot, std::mem::replace(hit, depth)));
             }
         });
     }
 
-    /// Who answers, and where the first blocks come from: only blocks that are there can come. What the chosen one is about
-    /// to compute is as good as there for itself alone.
-    fn join(&mut self, ask: &Ask<'_>, choice: Choice, draw: u64) -> (Slot, Option<disagg::Source>) {
-        let mut waits = false;
-        for (slot, told) in self.expected.iter_mut().rev() {
-            if *slot == choice.slot {
-                waits = true;
+    /// Returns the decode worker and its KV source. In-flight blocks cannot be transferred yet, so
+    /// they count only for the selected worker.
+    fn plan_kv_source(&mut self, request: &SchedulingRequest<'_>, selection: Selection, seed: u64) -> (Slot, Option<disagg::KvSourcePlan>) {
+        let mut relies_on_inflight = false;
+        for (slot, saved_depth) in self.indexed_hits.iter_mut().rev() {
+            if *slot == selection.slot {
+                relies_on_inflight = true;
             } else {
-                std::mem::swap(told, &mut self.hits[*slot]);
+                std::mem::swap(saved_depth, &mut self.hits[*slot]);
             }
         }
-        let question = Question { ask, fleet: &self.fleet, hits: &self.hits, below: &self.below, draw };
-        let joint = disagg::join(&question, &self.eligible, choice.slot, self.by_ms && !waits);
-        for (slot, told) in &mut self.expected {
-            if *slot != choice.slot {
-                std::mem::swap(told, &mut self.hits[*slot]);
+        let ctx = ScoringContext { request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed };
+        let placement = disagg::plan_kv_source(&ctx, &self.eligible, selection.slot, self.uses_latency_cost && !relies_on_inflight);
+        for (slot, saved_depth) in &mut self.indexed_hits {
+            if *slot != selection.slot {
+                std::mem::swap(saved_depth, &mut self.hits[*slot]);
             }
         }
-        joint
+        placement
     }
 
-    /// Slots that may be chosen now, into `eligible`, as far as they take the request.
-    fn list(&mut self, ask: &Ask<'_>, draw: u64, now: Duration) {
-        if self.exceeds_tenant_cap(ask) {
+    /// Fills `self.eligible` with the eligible workers that have capacity for the request.
+    fn collect_available(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
+        if self.exceeds_tenant_cap(request) {
             return self.eligible.clear();
         }
-        self.list_allowed(ask, draw, now);
-        let Self { fleet, hits, gate, eligible, .. } = self;
-        gate.keep_open(ask, fleet, hits, now, eligible);
-        let decodes = |slot: &Slot| fleet.places[*slot].role.decodes();
-        if fleet.has_specialists() && eligible.iter().any(decodes) {
+        self.collect_eligible(request, seed, now);
+        let Self { workers, hits, eligibility, eligible, .. } = self;
+        eligibility.retain_with_capacity(request, workers, hits, now, eligible);
+        let decodes = |slot: &Slot| workers.limits[*slot].role.can_decode();
+        if workers.has_dedicated_roles() && eligible.iter().any(decodes) {
             eligible.retain(decodes);
         }
     }
 
     /// Migration and failover are exempt, because they replace a reservation.
-    fn exceeds_tenant_cap(&self, ask: &Ask<'_>) -> bool {
-        let decoding = self.fleet.places.iter().filter(|limits| limits.role.decodes());
-        let total_slots = || decoding.map(|limits| u64::from(limits.sequences)).sum();
-        let cap = ask.tenant_cap.filter(|_| ask.leaves.is_none() && ask.failed.is_empty());
-        cap.is_some_and(|cap| !self.tenant_slots.allows(cap, ask.choices.max(1), total_slots))
+    fn exceeds_tenant_cap(&self, request: &SchedulingRequest<'_>) -> bool {
+        let decoding = self.workers.limits.iter().filter(|limits| limits.role.can_decode());
+        let total_slots = || decoding.map(|limits| u64::from(limits.max_num_seqs)).sum();
+        let cap = request.tenant_cap.filter(|_| request.migration_source.is_none() && request.failed.is_empty());
+        cap.is_some_and(|cap| !self.tenant_slots.allows(cap, request.num_choices.max(1), total_slots))
     }
 
-    /// Slots that may have the request, with room for it or without, into `eligible`: doubtful, cooling and cut-off ones only when
-    /// none of the others may have it at all.
-    fn list_allowed(&mut self, ask: &Ask<'_>, draw: u64, now: Duration) {
-        let Self { fleet, hits, below, policy, gate, eligible, .. } = self;
-        let question = Question { ask, fleet, hits, below, draw };
+    /// Fills `self.eligible` regardless of capacity. Workers that are suspect, in cooldown or
+    /// behind an open breaker are a last resort.
+    fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
+        let Self { workers, hits, offloaded, policy, eligibility, eligible, .. } = self;
+        let ctx = ScoringContext { request, workers, hits, offloaded, seed };
         for last_resort in [false, true] {
-            gate.list(fleet, now, last_resort, eligible);
-            policy.allow(&question, eligible);
+            eligibility.collect_candidates(workers, now, last_resort, eligible);
+            policy.apply_hard_filters(&ctx, eligible);
             if !eligible.is_empty() {
                 break;
             }
         }
     }
 
-    /// As [`Self::decide`], with the answer of the prefix index as it is: `who` tells whose an overlap is, and is asked once for each
-    /// holder, not for each request.
-    pub fn decide_over(
+    /// Like [`Self::select_worker`], but takes raw prefix index results. Results of `resolve_owner`
+    /// are cached across requests.
+    pub fn select_from_overlaps(
         &mut self,
-        ask: &Ask<'_>,
+        request: &SchedulingRequest<'_>,
         overlaps: &[Overlap],
-        who: impl Fn(Holder) -> Option<WorkerId>,
+        resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
         now: Duration,
-    ) -> Option<Decision> {
-        let found = self.found(overlaps, who);
-        let decision = self.decide(ask, &found, now);
-        self.found = found;
-        self.below.clear();
+    ) -> Option<RoutingDecision> {
+        let slot_hits = self.resolve_overlaps(overlaps, resolve_owner);
+        let decision = self.select_worker(request, &slot_hits, now);
+        self.slot_hits = slot_hits;
+        self.offloaded.clear();
         decision
     }
 
-    /// Slots of the holders, and what those have on lower tiers into `below`. The caller puts the list back and clears `below`, so that
-    /// the next decision allocates nothing.
-    fn found(&mut self, overlaps: &[Overlap], who: impl Fn(Holder) -> Option<WorkerId>) -> Vec<(Slot, u32)> {
-        let mut found = std::mem::take(&mut self.found);
-        found.clear();
+    /// Maps overlaps to slots and fills `self.offloaded`. The caller must clear `self.offloaded`
+    /// and return the buffer to `self.slot_hits` for reuse.
+    fn resolve_overlaps(&mut self, overlaps: &[Overlap], resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>) -> Vec<(Slot, u32)> {
+        let mut slot_hits = std::mem::take(&mut self.slot_hits);
+        slot_hits.clear();
         for overlap in overlaps {
-            let lower = overlap.host | overlap.disk > 0;
-            if overlap.device == 0 && !lower {
+            let has_offloaded = overlap.host | overlap.disk > 0;
+            if overlap.device == 0 && !has_offloaded {
                 continue;
             }
-            let Some(slot) = self.lanes.slot(overlap.holder, &who, &self.fleet) else { continue };
-            found.push((slot, overlap.device));
-            if lower && self.fleet.heard[slot].tiers.is_some() {
-                self.below.resize(self.fleet.width(), Below::default());
+            let Some(slot) = self.owner_slots.slot(overlap.owner, &resolve_owner, &self.workers) else { continue };
+            slot_hits.push((slot, overlap.device));
+            if has_offloaded && self.workers.reports[slot].tiers.is_some() {
+                self.offloaded.resize(self.workers.num_slots(), OffloadedHits::default());
                 let Overlap { device, host, disk, .. } = *overlap;
-                self.below[slot] = self.below[slot].larger(Below { device, host, disk });
+                self.offloaded[slot] = self.offloaded[slot].longer(OffloadedHits { device, host, disk });
             }
         }
-        found
+        slot_hits
     }
 
-    /// Workers whose breaker is not closed.
-    pub fn cut_off(&self, now: Duration) -> impl Iterator<Item = (&WorkerId, State)> {
-        let life = |(slot, state)| self.fleet.life(slot).map(|(worker, _)| (worker, state));
-        self.gate.cut_off(now).filter_map(life)
+    /// Iterates over the workers whose circuit breaker is open or half-open.
+    pub fn open_breakers(&self, now: Duration) -> impl Iterator<Item = (&WorkerId, BreakerState)> {
+        let with_worker = |(slot, state)| self.workers.identity(slot).map(|(worker, _)| (worker, state));
+        self.eligibility.open_breakers(now).filter_map(with_worker)
     }
 
-    /// What became of a request, for its receipt and for what answers usually are.
-    pub fn ended(&mut self, ticket: Ticket, outcome: Outcome) {
-        self.answer_mean += (f64::from(outcome.answer_tokens) - self.answer_mean) * ANSWER_PACE;
-        let regret_ms = self.oracle.ended(ticket, outcome.ttft_ms);
-        self.receipts.ended(ticket, outcome, regret_ms);
+    /// Updates the output length estimate, the regret estimate and the decision record of a
+    /// completed request.
+    pub fn record_outcome(&mut self, reservation: ReservationId, outcome: RequestOutcome) {
+        self.mean_output_tokens += (f64::from(outcome.answer_tokens) - self.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
+        let regret_ms = self.regret_estimator.record_outcome(reservation, outcome.ttft_ms);
+        self.decision_log.record_outcome(reservation, outcome, regret_ms);
     }
 
-    /// One decision, while it is remembered.
+    /// Returns a reservation's decision record, if still retained.
     #[must_use]
-    pub fn receipt(&self, ticket: Ticket) -> Option<Receipt> {
-        self.receipts.get(ticket)
+    pub fn decision_record(&self, reservation: ReservationId) -> Option<DecisionRecord> {
+        self.decision_log.get(reservation)
     }
 
-    /// How good decisions were, as far as they were looked into.
+    /// Returns the regret statistics of sampled decisions.
     #[must_use]
-    pub fn regret(&self) -> Regret {
-        self.oracle.mean()
+    pub fn regret(&self) -> RegretStats {
+        self.regret_estimator.stats()
     }
 
-    /// The last decisions about a request.
+    /// Returns the retained decision records of a request.
     #[must_use]
-    pub fn explain(&self, request: RequestId) -> Vec<Receipt> {
-        self.receipts.of(request)
+    pub fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
+        self.decision_log.for_request(request)
     }
 
-    /// The newest decisions, newest first, each with its chosen candidate alone.
-    pub fn newest(&self) -> impl Iterator<Item = Receipt> + '_ {
-        self.receipts.newest()
+    /// Iterates over records, newest first, each with only its selected candidate.
+    pub fn recent_decisions(&self) -> impl Iterator<Item = DecisionRecord> + '_ {
+        self.decision_log.recent()
     }
 
-    /// Writes down the chosen one and the next cheapest, term by term, before the request is counted anywhere.
-    fn write_down(&mut self, ask: &Ask<'_>, choice: Choice, fed: bool, now: Duration, draw: u64) {
-        let Self { fleet, hits, below, policy, scratch, shown, receipts, oracle, gate, .. } = self;
-        let question = Question { ask, fleet, hits, below, draw };
-        scratch.cheapest(CANDIDATES_MAX, shown);
-        if !shown.iter().any(|(slot, _)| *slot == choice.slot) {
-            shown.truncate(CANDIDATES_MAX - 1);
-            shown.push((choice.slot, choice.cost));
+    /// Logs the cost terms of the selected and cheapest candidates. Must run before the reservation
+    /// changes their load.
+    fn log_decision(&mut self, request: &SchedulingRequest<'_>, selection: Selection, has_kv_source: bool, now: Duration, seed: u64) {
+        let Self { workers, hits, offloaded, policy, scratch, top_candidates, decision_log, regret_estimator, eligibility, .. } = self;
+        let ctx = ScoringContext { request, workers, hits, offloaded, seed };
+        scratch.cheapest(MAX_RECORDED_CANDIDATES, top_candidates);
+        if !top_candidates.iter().any(|(slot, _)| *slot == selection.slot) {
+            top_candidates.truncate(MAX_RECORDED_CANDIDATES - 1);
+            top_candidates.push((selection.slot, selection.cost));
         }
-        let ticket = Ticket(self.decisions + 1);
-        let head = Head {
-            request: ask.request,
+        let reservation = ReservationId(self.num_decisions + 1);
+        let header = DecisionHeader {
+            request: request.id,
             policy: policy.name,
-            at: now,
-            workers: u32::try_from(fleet.len()).unwrap_or(u32::MAX),
-            prompt_tokens: ask.prompt_tokens,
-            near_equals: choice.near_equals,
-            chosen: shown.iter().position(|(slot, _)| *slot == choice.slot).unwrap_or_default(),
+            decided_at: now,
+            num_workers: u32::try_from(workers.len()).unwrap_or(u32::MAX),
+            prompt_tokens: request.prompt_tokens,
+            num_ties: selection.num_ties,
+            selected_index: top_candidates.iter().position(|(slot, _)| *slot == selection.slot).unwrap_or_default(),
         };
-        let predicted = |slot: Slot| Cost::default().judge(&question, slot).first_token();
-        let entry = receipts.begin(ticket, head);
-        for (slot, state) in gate.cut_off(now) {
-            if let Some((worker, _)) = fleet.life(slot) {
-                entry.cut_off(worker, state.label());
+        let predicted_ttft_ms = |slot: Slot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
+        let entry = decision_log.push(reservation, header);
+        for (slot, state) in eligibility.open_breakers(now) {
+            if let Some((worker, _)) = workers.identity(slot) {
+                entry.add_open_breaker(worker, state.label());
             }
         }
-        for (slot, cost) in shown.iter() {
-            let Some(life) = fleet.life(*slot) else { continue };
-            let seen = Seen {
-                life,
+        for (slot, cost) in top_candidates.iter() {
+            let Some(identity) = workers.identity(*slot) else { continue };
+            let candidate = CandidateSnapshot {
+                identity,
                 hit_blocks: hits[*slot],
-                in_flight: fleet.in_flight(*slot),
-                queued_tokens: fleet.queued_tokens(*slot),
+                in_flight: workers.in_flight(*slot),
+                queued_tokens: workers.queued_tokens(*slot),
                 cost: *cost,
-                ttft_ms: predicted(*slot),
-                lower: lower(&question, *slot),
+                ttft_ms: predicted_ttft_ms(*slot),
+                offloaded: offload_summary(&ctx, *slot),
             };
-            entry.candidate(seen, |told| policy.explain(&question, *slot, told));
+            entry.add_candidate(candidate, |emit| policy.explain(&ctx, *slot, emit));
         }
-        // With a second worker it is not what was predicted for one.
-        if !fed && ticket.0.is_multiple_of(SHARE) {
-            let others = shown.iter().filter(|(slot, _)| *slot != choice.slot);
-            let work = |slot| Work { computed_tokens: question.computed_tokens(slot), load_ms: question.load(slot).ms };
+        // The TTFT prediction does not cover KV transfers.
+        if !has_kv_source && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {
+            let others = top_candidates.iter().filter(|(slot, _)| *slot != selection.slot);
+            let work = |slot| PrefillWork { prefill_tokens: ctx.prefill_tokens(slot), onboard_ms: ctx.onboard_plan(slot).duration_ms };
             let others = others.map(|(slot, _)| (*slot, work(*slot)));
-            oracle.follow(ticket, now, predicted(choice.slot), others);
+            regret_estimator.track(reservation, now, predicted_ttft_ms(selection.slot), others);
         }
     }
 }
 
-/// What a candidate has on its slower tiers, for its receipt.
-fn lower(question: &Question<'_>, slot: Slot) -> Option<Lower> {
-    let below = question.below.get(slot).filter(|below| below.any())?.after(question.hits[slot]);
-    let (rates, loaded) = (question.fleet.heard[slot].tiers?, question.load(slot).blocks);
-    Some(Lower { host_blocks: below.host, disk_blocks: below.disk, loaded, rates })
+/// Summarizes a candidate's offload-tier hits for the decision record.
+fn offload_summary(ctx: &ScoringContext<'_>, slot: Slot) -> Option<OffloadEstimate> {
+    let offloaded = ctx.offloaded.get(slot).filter(|offloaded| offloaded.has_blocks())?.with_device_hits(ctx.hits[slot]);
+    let (rates, onboarded) = (ctx.workers.reports[slot].tiers?, ctx.onboard_plan(slot).blocks);
+    Some(OffloadEstimate { host_blocks: offloaded.host, disk_blocks: offloaded.disk, loaded: onboarded, rates })
 }

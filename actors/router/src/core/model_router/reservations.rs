@@ -1,7 +1,7 @@
-//! What a desk counts: reservations beside what the workers say themselves.
+//! Tracks reservations and reconciles them with load reports.
 //!
-//! Called by [`super::Desk`]'s own choice and by the shard as requests get on. A reservation is counted once: here until its
-//! worker's account covers it, there afterwards. Bounds: one entry per reservation held.
+//! A reservation is added to its worker's reported load until a report includes the request, so
+//! each request is counted once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,288 +10,291 @@ use starling_ids::Incarnation;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
 
-use crate::request::missing;
-use crate::workers::offloaded_hits::Below;
-use crate::workers::table::Heard;
+use crate::request::uncached_demand;
+use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::table::ReportedLoad;
 use crate::workers::table::Slot;
-use crate::workers::table::Standing;
-use crate::policy::Choice;
-use crate::policy::Question;
-use crate::policy::by_its_account;
-use crate::workers::rebalance::Pace;
-use crate::workers::rebalance::Shift;
-use crate::disagg::Source;
-use crate::request::Ask;
-use crate::core::decision::Decision;
-use super::Desk;
-use crate::request::Ticket;
+use crate::workers::table::WorkerHealth;
+use crate::policy::Selection;
+use crate::policy::ScoringContext;
+use crate::policy::ttft_from_report;
+use crate::workers::rebalance::StepEstimate;
+use crate::workers::rebalance::RebalancePlan;
+use crate::disagg::KvSourcePlan;
+use crate::request::SchedulingRequest;
+use crate::core::decision::RoutingDecision;
+use super::ModelRouter;
+use crate::request::ReservationId;
 use starling_protocol::disagg::KvSource;
 
-/// How long a request runs at least before it is asked to go elsewhere, again or for the first time.
-const STAY: Duration = Duration::from_secs(3);
+/// How long a request must run on a worker before it may be migrated.
+const MIN_AGE_FOR_MIGRATION: Duration = Duration::from_secs(3);
 
-/// How long a reservation that its worker has not confirmed counts beside the worker's own account: on its way, or lost.
-const ON_THE_WAY: Duration = Duration::from_secs(2);
+/// How long an unconfirmed reservation is added to the reported load before it is presumed lost.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub(super) struct Held {
-    request: RequestId,
+pub(super) struct Reservation {
+    request_id: RequestId,
     slot: Slot,
     sequences: u32,
-    /// Prompt tokens and blocks still counted beside the worker's account.
+    /// Prompt tokens and KV blocks not yet included in a load report.
     unreported: Option<(u64, u64)>,
-    /// The reservation where its prompt is computed, until that is done.
-    partner: Option<Ticket>,
-    /// When it was made.
-    at: Duration,
-    /// Its first token came and it was not asked to leave: it may be.
-    stays: bool,
+    /// The reservation on the remote prefill worker, held until the first token.
+    remote_prefill: Option<ReservationId>,
+    created_at: Duration,
+    /// Set at the first token and cleared when a migration is requested.
+    can_migrate: bool,
     /// The tenant whose slot cap this reservation counts against.
     tenant: Option<Arc<str>>,
 }
 
-/// A reservation that its worker's account does not cover.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Recent {
-    ticket: Ticket,
-    at: Duration,
-    /// Which of its worker's requests it is, once the worker has said so.
-    number: Option<u64>,
+pub(super) struct UnreportedReservation {
+    id: ReservationId,
+    created_at: Duration,
+    /// The worker's admission sequence number, once confirmed.
+    admission_seq: Option<u64>,
 }
 
-impl Desk {
-    /// A worker is gone, with all that is counted there.
-    pub fn vacate(&mut self, worker: &WorkerId) {
-        let Some(slot) = self.fleet.vacate(worker) else { return };
-        let gone = self.held.iter().filter(|(_, held)| held.slot == slot);
-        let (tickets, partners): (Vec<Ticket>, Vec<_>) = gone.map(|(ticket, held)| (*ticket, held.partner)).unzip();
-        tickets.into_iter().for_each(|ticket| self.overlay.forget(ticket));
-        for (_, held) in self.held.extract_if(|_, held| held.slot == slot) {
-            if let Some(tenant) = &held.tenant {
-                self.tenant_slots.release(tenant, held.sequences);
+impl ModelRouter {
+    /// Removes a worker and its reservations.
+    pub fn remove_worker(&mut self, worker: &WorkerId) {
+        let Some(slot) = self.workers.remove(worker) else { return };
+        let removed = self.reservations.iter().filter(|(_, reservation)| reservation.slot == slot);
+        let (ids, remote_prefills): (Vec<ReservationId>, Vec<_>) = removed.map(|(id, reservation)| (*id, reservation.remote_prefill)).unzip();
+        ids.into_iter().for_each(|id| self.inflight.remove(id));
+        for (_, reservation) in self.reservations.extract_if(|_, reservation| reservation.slot == slot) {
+            if let Some(tenant) = &reservation.tenant {
+                self.tenant_slots.release(tenant, reservation.sequences);
             }
         }
-        // Nobody computes a prompt for a worker that is gone.
-        for partner in partners.into_iter().flatten() {
-            self.release(partner);
+        // A remote prefill ends with its decode worker.
+        for remote_prefill in remote_prefills.into_iter().flatten() {
+            self.release(remote_prefill);
         }
-        self.recent[slot].clear();
-        self.gate.wipe(slot);
-        self.lanes.clear();
-        self.policy.vacated(slot);
-        self.oracle.vacated(slot);
+        self.unreported[slot].clear();
+        self.eligibility.reset_slot(slot);
+        self.owner_slots.clear();
+        self.policy.on_worker_removed(slot);
+        self.regret_estimator.remove_worker(slot);
     }
 
-    /// A worker tells how busy it is. Reservations that it has confirmed and counts itself are not counted beside it any more,
-    /// nor those that it should have confirmed long ago.
-    pub fn hear(&mut self, worker: &WorkerId, incarnation: Incarnation, heard: Heard) {
-        let Some(slot) = self.fleet.slot(worker) else { return };
-        if self.fleet.life(slot).is_none_or(|(_, life)| *life != incarnation) {
+    /// Applies a load report. Reservations that the report includes, or whose confirmation timed
+    /// out, stop counting on top of it.
+    pub fn update_load(&mut self, worker: &WorkerId, incarnation: Incarnation, report: ReportedLoad) {
+        let Some(slot) = self.workers.slot(worker) else { return };
+        if self.workers.identity(slot).is_none_or(|(_, current)| *current != incarnation) {
             return;
         }
-        self.fleet.hear(slot, heard);
-        self.gate.heard(slot);
-        let (fleet, answer) = (&self.fleet, self.answer_mean);
-        self.oracle.heard(slot, heard.at, |missed| by_its_account(fleet, slot, missed, answer));
-        let mut rest = std::mem::take(&mut self.recent[slot]);
-        rest.retain(|recent| {
-            let covered = match recent.number {
-                Some(number) => number <= heard.admitted,
-                None => recent.at + ON_THE_WAY <= heard.at,
+        self.workers.update_load(slot, report);
+        self.eligibility.on_load_report(slot);
+        let (workers, output_tokens) = (&self.workers, self.mean_output_tokens);
+        self.regret_estimator.on_load_report(slot, report.received_at, |uncached_tokens| ttft_from_report(workers, slot, uncached_tokens, output_tokens));
+        let mut unreported = std::mem::take(&mut self.unreported[slot]);
+        unreported.retain(|pending| {
+            let is_reported = match pending.admission_seq {
+                Some(admission_seq) => admission_seq <= report.admitted,
+                None => pending.created_at + CONFIRM_TIMEOUT <= report.received_at,
             };
-            if covered {
-                self.cover(slot, recent.ticket);
+            if is_reported {
+                self.clear_unreported(slot, pending.id);
             }
-            !covered
+            !is_reported
         });
-        self.recent[slot] = rest;
+        self.unreported[slot] = unreported;
     }
 
-    /// The worker took the request; it is its `number`th.
-    pub fn confirm(&mut self, ticket: Ticket, number: u64) {
-        let Some(slot) = self.held.get(&ticket).map(|held| held.slot) else { return };
-        if number <= self.fleet.heard[slot].admitted {
-            self.recent[slot].retain(|recent| recent.ticket != ticket);
-            self.cover(slot, ticket);
-        } else if let Some(recent) = self.recent[slot].iter_mut().find(|recent| recent.ticket == ticket) {
-            recent.number = Some(number);
+    /// Records that the worker admitted the request with the given sequence number.
+    pub fn confirm(&mut self, id: ReservationId, admission_seq: u64) {
+        let Some(slot) = self.reservations.get(&id).map(|reservation| reservation.slot) else { return };
+        if admission_seq <= self.workers.reports[slot].admitted {
+            self.unreported[slot].retain(|pending| pending.id != id);
+            self.clear_unreported(slot, id);
+        } else if let Some(pending) = self.unreported[slot].iter_mut().find(|pending| pending.id == id) {
+            pending.admission_seq = Some(admission_seq);
         }
     }
 
-    /// A request's first token came back. True when that closes its worker's breaker.
-    pub fn prefilled(&mut self, ticket: Ticket) -> bool {
-        let Some(held) = self.held.get_mut(&ticket) else { return false };
-        held.stays = true;
-        let (slot, partner) = (held.slot, held.partner.take());
-        // One whose blocks came from elsewhere has no number: its worker counts it since, and its next account says so.
-        let unnumbered = |recent: &&mut Recent| recent.ticket == ticket && recent.number.is_none();
-        if let Some(recent) = self.recent[slot].iter_mut().find(unnumbered) {
-            recent.number = Some(0);
+    /// Records a request's first token. Returns whether this closed the worker's circuit breaker.
+    pub fn record_first_token(&mut self, id: ReservationId) -> bool {
+        let Some(reservation) = self.reservations.get_mut(&id) else { return false };
+        reservation.can_migrate = true;
+        let (slot, remote_prefill) = (reservation.slot, reservation.remote_prefill.take());
+        // Requests with transferred KV blocks get no sequence number, but the next report includes
+        // them.
+        let is_unconfirmed = |pending: &&mut UnreportedReservation| pending.id == id && pending.admission_seq.is_none();
+        if let Some(pending) = self.unreported[slot].iter_mut().find(is_unconfirmed) {
+            pending.admission_seq = Some(0);
         }
-        self.overlay.computed(ticket);
-        self.policy.prefilled(held.request, slot);
-        if let Some(partner) = partner {
-            self.release(partner);
+        self.inflight.mark_prefilled(id);
+        self.policy.on_first_token(reservation.request_id, slot);
+        if let Some(remote_prefill) = remote_prefill {
+            self.release(remote_prefill);
         }
-        let closes = self.gate.worked(slot);
-        if closes {
-            // What it was not given while it was cut off is no debt: it would be paid all at once to one that just came back.
-            self.fleet.rejoin(slot);
+        let breaker_closed = self.eligibility.record_success(slot);
+        if breaker_closed {
+            // Otherwise the recovered worker would look underused and attract a burst.
+            self.workers.mark_recovered(slot);
         }
-        closes
+        breaker_closed
     }
 
-    /// A running request that should go on at another worker, and why; the same one is named once.
-    pub fn rebalance(&mut self, now: Duration) -> Option<(Ticket, Shift)> {
-        let paces: Vec<Pace> = (0..self.fleet.width()).filter_map(|slot| self.pace(slot)).collect();
-        let shift = self.balance.look(&paces, now)?;
-        let may = |held: &Held| held.slot == shift.from && held.stays && now.saturating_sub(held.at) >= STAY;
-        // The youngest has most likely the least to carry and the most to say.
-        let (ticket, _) = self.held.iter().filter(|(_, held)| may(held)).max_by_key(|(ticket, _)| **ticket)?;
-        let ticket = *ticket;
-        if let Some(held) = self.held.get_mut(&ticket) {
-            held.stays = false;
+    /// Selects a running request to migrate off a slow worker. Each reservation is selected at most
+    /// once.
+    pub fn rebalance(&mut self, now: Duration) -> Option<(ReservationId, RebalancePlan)> {
+        let estimates: Vec<StepEstimate> = (0..self.workers.num_slots()).filter_map(|slot| self.estimate_step(slot)).collect();
+        let plan = self.rebalancer.evaluate(&estimates, now)?;
+        let is_candidate = |reservation: &Reservation| reservation.slot == plan.source && reservation.can_migrate && now.saturating_sub(reservation.created_at) >= MIN_AGE_FOR_MIGRATION;
+        // The newest request likely has the fewest blocks to transfer and the most output
+        // remaining.
+        let (id, _) = self.reservations.iter().filter(|(_, reservation)| is_candidate(reservation)).max_by_key(|(id, _)| **id)?;
+        let id = *id;
+        if let Some(reservation) = self.reservations.get_mut(&id) {
+            reservation.can_migrate = false;
         }
-        if let Some((worker, _)) = self.fleet.life(shift.to) {
-            self.receipts.shifted(ticket, worker.clone(), shift.from_ms, shift.to_ms);
+        if let Some((worker, _)) = self.workers.identity(plan.target) {
+            self.decision_log.record_migration(id, worker.clone(), plan.source_step_ms, plan.target_step_ms);
         }
-        Some((ticket, shift))
+        Some((id, plan))
     }
 
-    /// How long steps take at a worker, by its own account. `None` before it gave one.
-    fn pace(&self, slot: Slot) -> Option<Pace> {
-        let fleet = &self.fleet;
-        fleet.life(slot).filter(|_| fleet.reported[slot])?;
-        let (heard, rates, places) = (&fleet.heard[slot], &fleet.rates[slot], &fleet.places[slot]);
-        let prompts = heard.prefill_tokens.min(u64::from(places.step_tokens));
-        let base = rates.step_ms + prompts as f64 * rates.prefill_ms_per_token;
-        let step = |running: u32| base + f64::from(running) * rates.decode_ms_per_sequence;
-        let sound = fleet.standing[slot] == Standing::Sound && heard.link.block_bytes > 0;
-        Some(Pace {
+    /// Estimates a worker's step time from its last load report, if any.
+    fn estimate_step(&self, slot: Slot) -> Option<StepEstimate> {
+        let workers = &self.workers;
+        workers.identity(slot).filter(|_| workers.has_reported[slot])?;
+        let (report, rates, limits) = (&workers.reports[slot], &workers.rates[slot], &workers.limits[slot]);
+        let prefill_tokens = report.prefill_tokens.min(u64::from(limits.max_num_batched_tokens));
+        let base_ms = rates.step_ms + prefill_tokens as f64 * rates.prefill_ms_per_token;
+        let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;
+        let can_receive = workers.health[slot] == WorkerHealth::Healthy && report.link.block_bytes > 0;
+        Some(StepEstimate {
             slot,
-            step_ms: step(heard.running),
-            more_ms: step(heard.running + 1),
-            running: heard.running,
-            waiting: heard.waiting,
-            takes: sound && places.role.decodes() && fleet.in_flight(slot) < places.sequences,
+            step_ms: step(report.running),
+            step_ms_with_extra_seq: step(report.running + 1),
+            running: report.running,
+            waiting: report.waiting,
+            accepts_migration: can_receive && limits.role.can_decode() && workers.in_flight(slot) < limits.max_num_seqs,
         })
     }
 
-    /// Its worker failed a request before the first token. True when that opens its breaker.
-    pub fn failed(&mut self, ticket: Ticket, now: Duration) -> bool {
-        self.held.get(&ticket).is_some_and(|held| self.gate.failed(held.slot, now))
+    /// Records a failure before the first token. Returns whether this opened the worker's circuit
+    /// breaker.
+    pub fn record_failure(&mut self, id: ReservationId, now: Duration) -> bool {
+        self.reservations.get(&id).is_some_and(|reservation| self.eligibility.record_failure(reservation.slot, now))
     }
 
-    /// Gives a reservation back. False when it was given back before, or its worker's life is over.
-    pub fn release(&mut self, ticket: Ticket) -> bool {
-        let Some(slot) = self.held.get(&ticket).map(|held| held.slot) else { return false };
-        self.cover(slot, ticket);
-        self.recent[slot].retain(|recent| recent.ticket != ticket);
-        self.gate.released(slot, ticket);
-        self.overlay.forget(ticket);
-        let Some(held) = self.held.remove(&ticket) else { return false };
-        if let Some(tenant) = &held.tenant {
-            self.tenant_slots.release(tenant, held.sequences);
+    /// Releases a reservation. Returns `false` if it was already released or its worker left or
+    /// restarted.
+    pub fn release(&mut self, id: ReservationId) -> bool {
+        let Some(slot) = self.reservations.get(&id).map(|reservation| reservation.slot) else { return false };
+        self.clear_unreported(slot, id);
+        self.unreported[slot].retain(|pending| pending.id != id);
+        self.eligibility.on_release(slot, id);
+        self.inflight.remove(id);
+        let Some(reservation) = self.reservations.remove(&id) else { return false };
+        if let Some(tenant) = &reservation.tenant {
+            self.tenant_slots.release(tenant, reservation.sequences);
         }
-        self.fleet.requests[slot] -= 1;
-        self.fleet.sequences[slot] -= held.sequences;
-        self.fleet.refresh(slot);
-        self.policy.released(held.request, slot);
-        if let Some(partner) = held.partner {
-            self.release(partner);
+        self.workers.requests[slot] -= 1;
+        self.workers.sequences[slot] -= reservation.sequences;
+        self.workers.refresh(slot);
+        self.policy.on_release(reservation.request_id, slot);
+        if let Some(remote_prefill) = reservation.remote_prefill {
+            self.release(remote_prefill);
         }
         true
     }
 
-    /// Takes a reservation out of what is counted as not reported.
-    fn cover(&mut self, slot: Slot, ticket: Ticket) {
-        let Some(held) = self.held.get_mut(&ticket) else { return };
-        let Some((tokens, blocks)) = held.unreported.take() else { return };
-        self.fleet.unreported[slot] -= held.sequences;
-        self.fleet.unreported_tokens[slot] -= tokens;
-        self.fleet.unreported_blocks[slot] -= blocks;
-        self.fleet.refresh(slot);
+    /// Subtracts a reservation from the worker's unreported load.
+    fn clear_unreported(&mut self, slot: Slot, id: ReservationId) {
+        let Some(reservation) = self.reservations.get_mut(&id) else { return };
+        let Some((tokens, blocks)) = reservation.unreported.take() else { return };
+        self.workers.unreported_seqs[slot] -= reservation.sequences;
+        self.workers.unreported_tokens[slot] -= tokens;
+        self.workers.unreported_blocks[slot] -= blocks;
+        self.workers.refresh(slot);
     }
 
     pub(super) fn reserve(
         &mut self,
-        ask: &Ask<'_>,
-        choice: Choice,
-        source: Option<Source>,
+        request: &SchedulingRequest<'_>,
+        selection: Selection,
+        source: Option<KvSourcePlan>,
         now: Duration,
-    ) -> Option<Decision> {
-        let slot = choice.slot;
-        let (worker, incarnation) = self.fleet.life(slot)?.clone();
+    ) -> Option<RoutingDecision> {
+        let slot = selection.slot;
+        let (worker, incarnation) = self.workers.identity(slot)?.clone();
         let hit_blocks = self.hits[slot];
-        let (mut tokens, blocks) = missing(ask, hit_blocks);
-        if self.by_ms && self.below.get(slot).is_some_and(Below::any) {
-            // What it loads is not computed, though it needs room all the same.
-            let question = Question { ask, fleet: &self.fleet, hits: &self.hits, below: &self.below, draw: 0 };
-            tokens = u64::from(question.computed_tokens(slot));
+        let (mut tokens, blocks) = uncached_demand(request, hit_blocks);
+        if self.uses_latency_cost && self.offloaded.get(slot).is_some_and(OffloadedHits::has_blocks) {
+            // Onboarded blocks need KV capacity but no prefill.
+            let ctx = ScoringContext { request, workers: &self.workers, hits: &self.hits, offloaded: &self.offloaded, seed: 0 };
+            tokens = u64::from(ctx.prefill_tokens(slot));
         }
-        let sequences = ask.choices.max(1);
-        let computed_tokens = match source {
-            Some(source) if source.compute => missing(ask, self.hits[source.slot]).0,
-            Some(source) => missing(ask, hit_blocks.max(source.blocks)).0.min(tokens),
+        let sequences = request.num_choices.max(1);
+        let prefill_tokens = match source {
+            Some(source) if source.remote_prefill => uncached_demand(request, self.hits[source.slot]).0,
+            Some(source) => uncached_demand(request, hit_blocks.max(source.blocks)).0.min(tokens),
             None => tokens,
         };
-        // The prompt counts where it is computed; its blocks where they stay.
-        let partner = source.filter(|source| source.compute);
-        let tokens = if partner.is_some() { 1 } else { tokens };
-        let ticket = self.count(ask.request, slot, sequences, tokens, blocks, now);
-        self.fleet.give(slot, tokens, ask.answer_expected * f64::from(sequences), now);
-        let partner = partner.map(|source| {
-            let load = missing(ask, self.hits[source.slot]);
-            self.fleet.give(source.slot, load.0, 0.0, now);
-            self.count(ask.request, source.slot, 1, load.0, load.1, now)
+        // Prefill tokens are charged to the prefill worker; the decode worker still needs the
+        // blocks.
+        let remote_prefill = source.filter(|source| source.remote_prefill);
+        let tokens = if remote_prefill.is_some() { 1 } else { tokens };
+        let id = self.add_reservation(request.id, slot, sequences, tokens, blocks, now);
+        self.workers.record_work(slot, tokens, request.expected_output_tokens * f64::from(sequences), now);
+        let remote_prefill = remote_prefill.map(|source| {
+            let load = uncached_demand(request, self.hits[source.slot]);
+            self.workers.record_work(source.slot, load.0, 0.0, now);
+            self.add_reservation(request.id, source.slot, 1, load.0, load.1, now)
         });
-        if let Some(held) = self.held.get_mut(&ticket) {
-            held.partner = partner;
-            if let Some(cap) = ask.tenant_cap {
+        if let Some(reservation) = self.reservations.get_mut(&id) {
+            reservation.remote_prefill = remote_prefill;
+            if let Some(cap) = request.tenant_cap {
                 self.tenant_slots.acquire(cap.tenant, sequences);
-                held.tenant = Some(cap.tenant.clone());
+                reservation.tenant = Some(cap.tenant.clone());
             }
         }
-        self.gate.sent(slot, ticket, now);
-        if self.by_ms && source.is_none() {
-            self.overlay.expect(ticket, slot, ask.hashes);
+        self.eligibility.record_dispatch(slot, id, now);
+        if self.uses_latency_cost && source.is_none() {
+            self.inflight.insert(id, slot, request.hashes);
         }
-        self.policy.reserved(ask, slot, hit_blocks);
+        self.policy.on_reserve(request, slot, hit_blocks);
         let source = source.and_then(|source| {
-            let (worker, incarnation) = self.fleet.life(source.slot)?.clone();
-            let Source { compute, blocks, reads, .. } = source;
-            // A float that does not fit is the largest number, one that is none is 0.
-            let reading_ms = (reads.wait_ms + reads.ms).ceil() as u32;
-            Some(KvSource { worker, incarnation, compute, blocks, host: reads.host, disk: reads.disk, reading_ms })
+            let (worker, incarnation) = self.workers.identity(source.slot)?.clone();
+            let KvSourcePlan { remote_prefill, blocks, reads, .. } = source;
+            // The cast saturates and maps NaN to 0.
+            let read_ms = (reads.wait_ms + reads.duration_ms).ceil() as u32;
+            Some(KvSource { worker, incarnation, compute: remote_prefill, blocks, host: reads.host, disk: reads.disk, reading_ms: read_ms })
         });
-        Some(Decision { ticket, worker, incarnation, hit_blocks, computed_tokens, choice, source })
+        Some(RoutingDecision { reservation: id, worker, incarnation, hit_blocks, prefill_tokens, selection, source })
     }
 
-    /// Counts sequences, prompt tokens and blocks at a worker until the ticket is released.
-    fn count(&mut self, request: RequestId, slot: Slot, sequences: u32, tokens: u64, blocks: u64, now: Duration) -> Ticket {
-        self.decisions += 1;
-        self.fleet.chosen[slot] = self.decisions;
-        let ticket = Ticket(self.decisions);
-        self.fleet.requests[slot] += 1;
-        self.fleet.sequences[slot] += sequences;
-        self.fleet.unreported[slot] += sequences;
-        self.fleet.unreported_tokens[slot] += tokens;
-        self.fleet.unreported_blocks[slot] += blocks;
-        self.fleet.refresh(slot);
-        self.recent[slot].push_back(Recent { ticket, at: now, number: None });
-        self.held.insert(
-            ticket,
-            Held {
-                request,
+    fn add_reservation(&mut self, request_id: RequestId, slot: Slot, sequences: u32, tokens: u64, blocks: u64, now: Duration) -> ReservationId {
+        self.num_decisions += 1;
+        self.workers.last_selected[slot] = self.num_decisions;
+        let id = ReservationId(self.num_decisions);
+        self.workers.requests[slot] += 1;
+        self.workers.sequences[slot] += sequences;
+        self.workers.unreported_seqs[slot] += sequences;
+        self.workers.unreported_tokens[slot] += tokens;
+        self.workers.unreported_blocks[slot] += blocks;
+        self.workers.refresh(slot);
+        self.unreported[slot].push_back(UnreportedReservation { id, created_at: now, admission_seq: None });
+        self.reservations.insert(
+            id,
+            Reservation {
+                request_id,
                 slot,
                 sequences,
                 unreported: Some((tokens, blocks)),
-                partner: None,
-                at: now,
-                stays: false,
+                remote_prefill: None,
+                created_at: now,
+                can_migrate: false,
                 tenant: None,
             },
         );
-        ticket
+        id
     }
 }

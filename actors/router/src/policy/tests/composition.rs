@@ -1,30 +1,30 @@
-//! Policies by name and from a file; pickers and sessions of the latter.
+//! Tests of policy configuration and custom components.
 
 use super::*;
 
 #[test]
-fn every_name_builds_and_reads_back() {
+fn presets_parse_and_build() {
     for name in PolicyName::ALL {
         assert_eq!(name.as_str().parse::<PolicyName>(), Ok(name));
-        let mut bench = Bench::new(name, 3);
-        bench.decide(&hashes(1, 4), &[], None);
-        assert_eq!(bench.desk.explain(RequestId(1))[0].policy, name.as_str());
+        let mut fixture = Fixture::new(name, 3);
+        fixture.route(&hashes(1, 4), &[], None);
+        assert_eq!(fixture.router.explain(RequestId(1))[0].policy, name.as_str());
     }
     let error = "nope".parse::<PolicyName>().expect_err("unknown").to_string();
     assert!(error.contains("nope") && error.contains("round-robin"), "{error}");
 }
 
 #[test]
-fn a_policy_is_composed_from_a_file_and_nonsense_is_named() {
-    let both = "scorers = [{ name = 'latency', interference = 0 }, { name = 'load', weight = 2.5 }, 'kv']\npicker = 'lowest'";
-    let config = read(both).expect("reads");
+fn config_composes_policy_and_errors_name_the_key() {
+    let text = "scorers = [{ name = 'latency', interference = 0 }, { name = 'load', weight = 2.5 }, 'kv']\npicker = 'lowest'";
+    let config = parse_config(text).expect("valid config");
     let policy = config.build().expect("a policy");
-    let named: Vec<_> = policy.scorers.iter().map(|(weight, scorer)| (*weight, scorer.name())).collect();
-    assert_eq!(named, [(1.0, "latency"), (2.5, "load"), (1.0, "kv")]);
+    let scorers: Vec<_> = policy.scorers.iter().map(|(weight, scorer)| (*weight, scorer.name())).collect();
+    assert_eq!(scorers, [(1.0, "latency"), (2.5, "load"), (1.0, "kv")]);
     assert_eq!(policy.name, "composed");
-    let filtered = read("name = 'dynamo'\nfilters = ['topology']").expect("reads").build().expect("a policy");
+    let filtered = parse_config("name = 'dynamo'\nfilters = ['topology']").expect("valid config").build().expect("a policy");
     assert_eq!((filtered.name, filtered.filters.len()), ("dynamo", 8));
-    for (text, key, right) in [
+    for (text, key, hint) in [
         ("scorers = [{ name = 'luck' }]", "policy.scorers[0].name", "prefix-hash"),
         ("scorers = ['latency', { name = 'laod' }]", "policy.scorers[1].name", "did you mean load?"),
         ("scorers = [{ name = 'latency', weight = 0.0 }]", "policy.scorers[0].weight", "not 0"),
@@ -40,56 +40,56 @@ fn a_policy_is_composed_from_a_file_and_nonsense_is_named() {
         ("naem = 'dynamo'", "policy.naem", "did you mean name?"),
         ("name = 'dinamo'", "policy.name", "did you mean dynamo?"),
     ] {
-        let error = read(text).and_then(|config| config.build().map_err(|error| error.to_string())).expect_err(text);
-        assert!(error.contains(key) && error.contains(right), "{text}: {error}");
+        let error = parse_config(text).and_then(|config| config.build().map_err(|error| error.to_string())).expect_err(text);
+        assert!(error.contains(key) && error.contains(hint), "{text}: {error}");
     }
 }
 
 #[test]
-fn a_program_brings_its_own_parts_by_name() {
+fn custom_scorer_is_resolved_by_name() {
     #[derive(Debug)]
-    struct Late(f64);
-    impl Scorer for Late {
+    struct HighSlotScorer(f64);
+    impl Scorer for HighSlotScorer {
         fn name(&self) -> &'static str {
             "late"
         }
-        fn cost(&self, _question: &Question<'_>, slot: Slot) -> f64 {
+        fn cost(&self, _ctx: &ScoringContext<'_>, slot: Slot) -> f64 {
             self.0 * (3.0 - slot as f64)
         }
     }
-    let config = read("scorers = [{ name = 'late', by = 2.0 }]").expect("reads");
+    let config = parse_config("scorers = [{ name = 'late', by = 2.0 }]").expect("valid config");
     assert!(config.build().expect_err("not known yet").to_string().contains("late"));
-    let config = config.with_scorer("late", |params| Ok(Late(params.number("by", 0.0..=9.0, 1.0)?)));
-    let mut bench = Bench::of(config.build().expect("a policy"), 3);
-    assert_eq!(bench.decide(&hashes(1, 4), &[], None).worker, worker(2));
-    let receipt = &bench.desk.explain(RequestId(1))[0];
-    assert_eq!((receipt.policy.as_str(), receipt.candidates[0].terms[0].1), ("composed", 2.0));
+    let config = config.with_scorer("late", |params| Ok(HighSlotScorer(params.number("by", 0.0..=9.0, 1.0)?)));
+    let mut fixture = Fixture::with_policy(config.build().expect("a policy"), 3);
+    assert_eq!(fixture.route(&hashes(1, 4), &[], None).worker, worker(2));
+    let record = &fixture.router.explain(RequestId(1))[0];
+    assert_eq!((record.policy.as_str(), record.candidates[0].terms[0].1), ("composed", 2.0));
 }
 
 #[test]
-fn softmin_draws_the_cheaper_more_often() {
-    let share = |temperature: f64| {
+fn softmin_favors_cheaper_workers() {
+    let counts_at = |temperature: f64| {
         let text = format!("scorers = ['load']\npicker = {{ name = 'softmin', temperature = {temperature} }}");
-        let mut bench = Bench::of(read(&text).expect("reads").build().expect("a policy"), 2);
-        let busy = Heard { at: bench.now, running: 1_000_000, ..Heard::default() };
-        bench.desk.hear(&worker(1), Incarnation(1), busy);
-        bench.counts(400, |at| hashes(at as u128, 1))
+        let mut fixture = Fixture::with_policy(parse_config(&text).expect("valid config").build().expect("a policy"), 2);
+        let busy = ReportedLoad { received_at: fixture.now, running: 1_000_000, ..ReportedLoad::default() };
+        fixture.router.update_load(&worker(1), Incarnation(1), busy);
+        fixture.route_many(400, |index| hashes(index as u128, 1))
     };
-    assert_eq!(share(0.0), [400, 0]);
-    // Of two that lie one temperature apart, the dearer one gets 1 / (1 + e) = 27 %.
-    let counts = share(1.0);
+    assert_eq!(counts_at(0.0), [400, 0]);
+    // At temperature 1 the costlier worker gets 1 / (1 + e) = 27%.
+    let counts = counts_at(1.0);
     assert!((80..=140).contains(&counts[1]), "{counts:?}");
-    assert!(share(100.0)[1] > 150);
+    assert!(counts_at(100.0)[1] > 150);
 }
 
 #[test]
-fn a_hard_session_never_moves_while_its_worker_lives() {
+fn hard_session_moves_only_when_worker_is_removed() {
     let hard = "scorers = [{ name = 'session', hard = true }]";
-    let mut bench = Bench::of(read(hard).expect("reads").build().expect("a policy"), 4);
-    let first = bench.decide(&hashes(1, 4), &[], Some("s")).worker;
+    let mut fixture = Fixture::with_policy(parse_config(hard).expect("valid config").build().expect("a policy"), 4);
+    let first = fixture.route(&hashes(1, 4), &[], Some("s")).worker;
     for _ in 0..50 {
-        assert_eq!(bench.decide(&hashes(2, 4), &[], Some("s")).worker, first);
+        assert_eq!(fixture.route(&hashes(2, 4), &[], Some("s")).worker, first);
     }
-    bench.desk.vacate(&first);
-    assert_ne!(bench.decide(&hashes(2, 4), &[], Some("s")).worker, first);
+    fixture.router.remove_worker(&first);
+    assert_ne!(fixture.route(&hashes(2, 4), &[], Some("s")).worker, first);
 }

@@ -1,64 +1,64 @@
-//! What is reserved is counted once and comes back once.
+//! Tests of reservation accounting.
 
 use super::*;
 
 #[test]
-fn cnt_03_what_is_reserved_comes_back_once_whatever_happens_to_its_worker() {
-    let mut bench = Bench::new(PolicyName::Starling, 2);
-    let decisions: Vec<_> = (0..6).map(|kind| bench.decide(&hashes(kind, 4), &[], None)).collect();
-    let places = Places { sequences: 8, ..Places::default() };
-    // A new life begins with nothing; late ends of the earlier one change nothing there.
-    bench.desk.seat(&worker(0), Incarnation(2), places, Standing::Sound);
-    let slot = bench.desk.fleet().slot(&worker(0)).expect("seated");
-    assert_eq!((bench.desk.fleet().requests[slot], bench.desk.fleet().unreported_tokens[slot]), (0, 0));
+fn reservations_are_released_once_across_worker_restart() {
+    let mut fixture = Fixture::new(PolicyName::Starling, 2);
+    let decisions: Vec<_> = (0..6).map(|prefix_id| fixture.route(&hashes(prefix_id, 4), &[], None)).collect();
+    let limits = WorkerLimits { max_num_seqs: 8, ..WorkerLimits::default() };
+    // A new incarnation starts empty and ignores events for old reservations.
+    fixture.router.add_worker(&worker(0), Incarnation(2), limits, WorkerHealth::Healthy);
+    let slot = fixture.router.workers().slot(&worker(0)).expect("worker is registered");
+    assert_eq!((fixture.router.workers().requests[slot], fixture.router.workers().unreported_tokens[slot]), (0, 0));
     for decision in &decisions {
-        let of_old_life = decision.worker == worker(0);
-        bench.desk.confirm(decision.ticket, 1);
-        bench.desk.ended(decision.ticket, Outcome::default());
-        assert_eq!(bench.desk.release(decision.ticket), !of_old_life);
-        assert!(!bench.desk.release(decision.ticket), "once");
+        let was_dropped = decision.worker == worker(0);
+        fixture.router.confirm(decision.reservation, 1);
+        fixture.router.record_outcome(decision.reservation, RequestOutcome::default());
+        assert_eq!(fixture.router.release(decision.reservation), !was_dropped);
+        assert!(!fixture.router.release(decision.reservation), "second release should be a no-op");
     }
-    assert_eq!(bench.desk.reservations(), 0);
-    let fleet = bench.desk.fleet();
-    for (_, slot) in fleet.workers() {
-        assert_eq!((fleet.requests[slot], fleet.sequences[slot], fleet.unreported[slot]), (0, 0, 0));
-        assert_eq!((fleet.unreported_tokens[slot], fleet.unreported_blocks[slot]), (0, 0));
+    assert_eq!(fixture.router.num_reservations(), 0);
+    let workers = fixture.router.workers();
+    for (_, slot) in workers.iter_slots() {
+        assert_eq!((workers.requests[slot], workers.sequences[slot], workers.unreported_seqs[slot]), (0, 0, 0));
+        assert_eq!((workers.unreported_tokens[slot], workers.unreported_blocks[slot]), (0, 0));
     }
 }
 
 #[test]
-fn a_reservation_is_counted_once_beside_the_workers_own_account() {
-    let mut bench = Bench::new(PolicyName::LeastLoaded, 1);
-    let slot = bench.desk.fleet().slot(&worker(0)).expect("seated");
-    let (one, two) = (bench.decide(&hashes(1, 4), &[], None), bench.decide(&hashes(2, 4), &[], None));
-    assert_eq!(bench.desk.fleet().queued_tokens(slot), 128);
-    // The account comes before the confirmation of what it covers.
-    let heard = Heard { at: bench.now, running: 1, prefill_tokens: 64, admitted: 1, ..Heard::default() };
-    bench.desk.hear(&worker(0), Incarnation(1), heard);
-    bench.desk.confirm(one.ticket, 1);
-    bench.desk.confirm(two.ticket, 2);
-    assert_eq!((bench.desk.fleet().in_flight(slot), bench.desk.fleet().queued_tokens(slot)), (2, 128));
-    bench.desk.hear(&worker(0), Incarnation(1), Heard { running: 2, prefill_tokens: 128, admitted: 2, ..heard });
-    assert_eq!((bench.desk.fleet().in_flight(slot), bench.desk.fleet().queued_tokens(slot)), (2, 128));
-    assert!(bench.desk.release(one.ticket) && bench.desk.release(two.ticket));
-    bench.desk.hear(&worker(0), Incarnation(1), Heard { admitted: 2, at: bench.now, ..Heard::default() });
-    assert_eq!((bench.desk.fleet().in_flight(slot), bench.desk.fleet().queued_tokens(slot)), (0, 0));
+fn load_report_does_not_double_count_reservations() {
+    let mut fixture = Fixture::new(PolicyName::LeastLoaded, 1);
+    let slot = fixture.router.workers().slot(&worker(0)).expect("worker is registered");
+    let (first, second) = (fixture.route(&hashes(1, 4), &[], None), fixture.route(&hashes(2, 4), &[], None));
+    assert_eq!(fixture.router.workers().queued_tokens(slot), 128);
+    // The report arrives before the confirmation.
+    let report = ReportedLoad { received_at: fixture.now, running: 1, prefill_tokens: 64, admitted: 1, ..ReportedLoad::default() };
+    fixture.router.update_load(&worker(0), Incarnation(1), report);
+    fixture.router.confirm(first.reservation, 1);
+    fixture.router.confirm(second.reservation, 2);
+    assert_eq!((fixture.router.workers().in_flight(slot), fixture.router.workers().queued_tokens(slot)), (2, 128));
+    fixture.router.update_load(&worker(0), Incarnation(1), ReportedLoad { running: 2, prefill_tokens: 128, admitted: 2, ..report });
+    assert_eq!((fixture.router.workers().in_flight(slot), fixture.router.workers().queued_tokens(slot)), (2, 128));
+    assert!(fixture.router.release(first.reservation) && fixture.router.release(second.reservation));
+    fixture.router.update_load(&worker(0), Incarnation(1), ReportedLoad { admitted: 2, received_at: fixture.now, ..ReportedLoad::default() });
+    assert_eq!((fixture.router.workers().in_flight(slot), fixture.router.workers().queued_tokens(slot)), (0, 0));
 }
 
 #[test]
 fn tenant_slots_are_returned_on_release_and_when_a_worker_leaves() {
-    let mut bench = Bench::new(PolicyName::RoundRobin, 2);
+    let mut fixture = Fixture::new(PolicyName::RoundRobin, 2);
     let tenant = "greedy".into();
     let tenant_cap = Some(crate::tenant_slots::TenantCap { tenant: &tenant, percent: 50 });
-    let ask = Ask { tenant_cap, ..Ask::default() };
-    let fill = |desk: &mut Desk| (0..20).filter_map(|_| desk.decide(&ask, &[], Duration::ZERO)).collect::<Vec<_>>();
-    let held = fill(&mut bench.desk);
-    assert_eq!(held.len(), 8);
-    bench.desk.release(held[0].ticket);
-    assert_eq!(fill(&mut bench.desk).len(), 1);
-    let limits = bench.desk.fleet().places[0];
+    let request = SchedulingRequest { tenant_cap, ..SchedulingRequest::default() };
+    let fill = |router: &mut ModelRouter| (0..20).filter_map(|_| router.select_worker(&request, &[], Duration::ZERO)).collect::<Vec<_>>();
+    let decisions = fill(&mut fixture.router);
+    assert_eq!(decisions.len(), 8);
+    fixture.router.release(decisions[0].reservation);
+    assert_eq!(fill(&mut fixture.router).len(), 1);
+    let limits = fixture.router.workers().limits[0];
     for index in 0..2 {
-        bench.desk.seat(&worker(index), Incarnation(2), limits, Standing::Sound);
+        fixture.router.add_worker(&worker(index), Incarnation(2), limits, WorkerHealth::Healthy);
     }
-    assert_eq!(fill(&mut bench.desk).len(), 8);
+    assert_eq!(fill(&mut fixture.router).len(), 8);
 }

@@ -1,101 +1,101 @@
-//! The quick ways over all workers say what the plain ones say, one worker at a time.
+//! Checks the vectorized code paths against scalar references.
 
 use proptest::prelude::*;
 
 use super::super::pickers;
 use super::*;
-use crate::workers::admission::Need;
-use crate::workers::admission::Rooms;
+use crate::workers::admission::ResourceDemand;
+use crate::workers::admission::AdmissionThresholds;
 
-/// What a worker is made of: running, waiting, prompt tokens queued, blocks taken, speed, places.
-type Made = (u32, u32, u64, u32, u32, u32);
+/// Running, waiting, queued tokens, used blocks, step time and `max_num_seqs`.
+type WorkerSpec = (u32, u32, u64, u32, u32, u32);
 
-fn fleet(workers: &[Made]) -> Desk {
-    let mut desk = Desk::new(PolicyConfig::named(PolicyName::Starling).build().expect("a policy"), 7);
-    for (index, (running, waiting, queued, taken, speed, sequences)) in workers.iter().copied().enumerate() {
-        let places = Places { sequences, waiting: 4, step_tokens: 300, blocks: 900, ..Places::default() };
-        desk.seat(&worker(index), Incarnation(1), places, Standing::Sound);
+fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
+    let mut router = ModelRouter::new(PolicyConfig::named(PolicyName::Starling).build().expect("a policy"), 7);
+    for (index, (running, waiting, queued, used_blocks, speed, max_num_seqs)) in specs.iter().copied().enumerate() {
+        let limits = WorkerLimits { max_num_seqs, max_waiting: 4, max_num_batched_tokens: 300, kv_blocks: 900, ..WorkerLimits::default() };
+        router.add_worker(&worker(index), Incarnation(1), limits, WorkerHealth::Healthy);
         let speed = f64::from(speed);
-        let rates = Rates { prefill_ms_per_token: speed / 64.0, decode_ms_per_sequence: speed / 9.0, step_ms: speed };
-        let heard = Heard {
-            at: Duration::from_secs(1),
+        let rates = StepRates { prefill_ms_per_token: speed / 64.0, decode_ms_per_sequence: speed / 9.0, step_ms: speed };
+        let report = ReportedLoad {
+            received_at: Duration::from_secs(1),
             running,
             waiting,
             prefill_tokens: queued,
-            blocks_pinned: taken,
+            blocks_pinned: used_blocks,
             rates: Some(rates),
-            ..Heard::default()
+            ..ReportedLoad::default()
         };
-        desk.hear(&worker(index), Incarnation(1), heard);
+        router.update_load(&worker(index), Incarnation(1), report);
     }
-    desk
+    router
 }
 
 proptest! {
     #[test]
-    fn a_column_of_costs_is_the_cost_of_each(
-        workers in prop::collection::vec((0u32..9, 0u32..4, 0u64..3_000, 0u32..1_200, 1u32..5, 0u32..8), 1..70),
+    fn vectorized_costs_match_scalar_costs(
+        specs in prop::collection::vec((0u32..9, 0u32..4, 0u64..3_000, 0u32..1_200, 1u32..5, 0u32..8), 1..70),
         depths in prop::collection::vec(0u32..20, 70),
-        harm in 0.0f64..3.0,
+        interference in 0.0f64..3.0,
     ) {
-        let desk = fleet(&workers);
-        let ask = Ask { prompt_tokens: 311, block_tokens: 16, answer_expected: 70.0, ..Ask::default() };
-        let hits = &depths[..desk.fleet().width()];
-        let question = Question { ask: &ask, fleet: desk.fleet(), hits, below: &[], draw: 0 };
-        let mut cost = Cost::new(harm, 2.0);
-        cost.prepare(&question);
+        let router = new_router(&specs);
+        let request = SchedulingRequest { prompt_tokens: 311, block_size: 16, expected_output_tokens: 70.0, ..SchedulingRequest::default() };
+        let hits = &depths[..router.workers().num_slots()];
+        let ctx = ScoringContext { request: &request, workers: router.workers(), hits, offloaded: &[], seed: 0 };
+        let mut scorer = LatencyScorer::new(interference, 2.0);
+        scorer.prepare(&ctx);
         let mut costs = vec![0.0; hits.len()];
-        cost.add(&question, 1.0, &mut costs);
-        for (slot, quick) in costs.iter().enumerate() {
-            prop_assert_eq!(quick.to_bits(), cost.cost(&question, slot).to_bits(), "worker {}", slot);
+        scorer.add_costs(&ctx, 1.0, &mut costs);
+        for (slot, vectorized) in costs.iter().enumerate() {
+            prop_assert_eq!(vectorized.to_bits(), scorer.cost(&ctx, slot).to_bits(), "worker {}", slot);
         }
     }
 
     #[test]
-    fn the_cheapest_are_those_that_a_sort_puts_first(
+    fn top_k_and_argmin_match_sorting(
         costs in prop::collection::vec(0u32..30, 1..90), count in 0usize..10, limit in 0u32..40,
     ) {
         let costs: Vec<f64> = costs.into_iter().map(f64::from).collect();
-        let slots: Vec<usize> = (0..costs.len()).map(|at| at * 2).collect();
-        let scratch = Scratch { costs: Vec::new(), slots: slots.clone(), left: costs.clone() };
+        let slots: Vec<usize> = (0..costs.len()).map(|index| index * 2).collect();
+        let scratch = ScoringBuffers { costs: Vec::new(), slots: slots.clone(), candidate_costs: costs.clone() };
         let mut best = Vec::new();
         scratch.cheapest(count, &mut best);
         let mut sorted: Vec<(usize, f64)> = slots.iter().copied().zip(costs.iter().copied()).collect();
         sorted.sort_by(|a, b| a.1.total_cmp(&b.1));
         prop_assert_eq!(&best[..], &sorted[..count.min(sorted.len())]);
         let first = costs.iter().position(|cost| *cost <= sorted[0].1);
-        prop_assert_eq!(pickers::lowest(&costs), first);
-        // Among the near ones the lowest rank, here: the one whose number is lowest when read backwards.
+        prop_assert_eq!(pickers::argmin(&costs), first);
+        // Bit reversal gives a rank that is unrelated to slot order.
         let (limit, rank) = (f64::from(limit), |slot: usize| slot.reverse_bits());
-        let near: Vec<usize> = slots.iter().zip(&costs).filter(|(_, c)| **c <= limit).map(|(slot, _)| *slot).collect();
-        let plain = near.iter().copied().min_by_key(|slot| (rank(*slot), *slot)).map(|slot| (slot, near.len()));
-        let found = pickers::pick_among(&slots, &costs, limit, rank);
-        prop_assert_eq!(found, plain.unwrap_or((slots[0], slots.len())));
+        let within_limit: Vec<usize> = slots.iter().zip(&costs).filter(|(_, cost)| **cost <= limit).map(|(slot, _)| *slot).collect();
+        let expected = within_limit.iter().copied().min_by_key(|slot| (rank(*slot), *slot)).map(|slot| (slot, within_limit.len()));
+        let found = pickers::pick_within_limit(&slots, &costs, limit, rank);
+        prop_assert_eq!(found, expected.unwrap_or((slots[0], slots.len())));
     }
 
     #[test]
-    fn who_is_sound_and_has_room_is_the_same_for_few_and_all(
-        workers in prop::collection::vec((0u32..9, 0u32..4, 0u64..3_000, 0u32..1_200, Just(1u32), 0u32..8), 1..70),
+    fn capacity_columns_match_per_worker_checks(
+        specs in prop::collection::vec((0u32..9, 0u32..4, 0u64..3_000, 0u32..1_200, Just(1u32), 0u32..8), 1..70),
         (sequences, blocks, kv_percent) in (1u32..6, 0u64..400, prop::sample::select(vec![0u32, 50, 100, 125])),
     ) {
-        let (rooms, need) = (Rooms { kv_percent, ..Rooms::default() }, Need { sequences, blocks });
-        let mut desk = fleet(&workers).with_rooms(rooms);
-        let ask = Ask { block_tokens: 16, prompt_tokens: 16, ..Ask::default() };
-        // By the first request it is known how large blocks are.
-        desk.decide(&ask, &[], Duration::from_secs(1));
-        let fleet = desk.fleet();
-        let plain = |slot: usize| {
-            let (places, in_flight) = (fleet.places[slot], fleet.in_flight(slot));
-            places.sequences == 0 || in_flight == 0 || in_flight + sequences <= places.sequences + places.waiting
+        let (thresholds, demand) = (AdmissionThresholds { kv_percent, ..AdmissionThresholds::default() }, ResourceDemand { sequences, blocks });
+        let mut router = new_router(&specs).with_thresholds(thresholds);
+        let request = SchedulingRequest { block_size: 16, prompt_tokens: 16, ..SchedulingRequest::default() };
+        // The first request sets the block size.
+        router.select_worker(&request, &[], Duration::from_secs(1));
+        let workers = router.workers();
+        let has_free_seqs = |slot: usize| {
+            let (limits, in_flight) = (workers.limits[slot], workers.in_flight(slot));
+            limits.max_num_seqs == 0 || in_flight == 0 || in_flight + sequences <= limits.max_num_seqs + limits.max_waiting
         };
-        for slot in 0..fleet.width() {
-            prop_assert_eq!(fleet.room(slot) >= sequences, plain(slot));
-            prop_assert_eq!(fleet.columns.open[slot], rooms.open(fleet, slot, 16));
+        for slot in 0..workers.num_slots() {
+            prop_assert_eq!(workers.free_seqs(slot) >= sequences, has_free_seqs(slot));
+            prop_assert_eq!(workers.columns.has_capacity[slot], thresholds.has_capacity(workers, slot, 16));
         }
-        let open = fleet.columns.open.iter().filter(|open| **open).count();
-        prop_assert_eq!(fleet.columns.open_count, open);
-        let fit = (0..fleet.width()).all(|slot| rooms.fits(fleet, slot, need, 16));
-        prop_assert_eq!(fleet.columns.all_take(sequences, blocks as f64 * 16.0, 16.0), fit);
-        prop_assert!(fleet.all_sound(Duration::from_secs(1)));
+        let open = workers.columns.has_capacity.iter().filter(|open| **open).count();
+        prop_assert_eq!(workers.columns.num_with_capacity, open);
+        let fit = (0..workers.num_slots()).all(|slot| thresholds.fits(workers, slot, demand, 16));
+        prop_assert_eq!(workers.columns.all_fit(sequences, blocks as f64 * 16.0, 16.0), fit);
+        prop_assert!(workers.all_healthy(Duration::from_secs(1)));
     }
 }

@@ -1,123 +1,123 @@
-//! A queue under any sequence of what can be done with it.
+//! Checks queue invariants under random operation sequences.
 
 use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use crate::queue::ordering::FRONT;
-use crate::queue::ordering::MORE;
+use crate::queue::ordering::RESCORE_HEAD;
+use crate::queue::ordering::RESCORE_WINDOW;
 use super::*;
 
 #[derive(Debug, Clone)]
 enum Step {
-    Offer { tenant: u8, priority: i32, cost: u64, deadline_ms: u64, begun: bool },
+    Enqueue { tenant: u8, priority: i32, cost: u64, deadline_ms: u64, is_failover: bool },
     Pop(u64),
     Park,
-    SetAside(usize),
+    SuspendTenant(usize),
     Unpark,
     Cancel(usize),
-    Look(u64),
+    Rescore(u64),
     Expire,
-    Pass(u64),
+    Advance(u64),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let offer = (0u8..4, -2i32..3, 1u64..500, 50u64..5_000, prop::bool::weighted(0.1));
+    let enqueue = (0u8..4, -2i32..3, 1u64..500, 50u64..5_000, prop::bool::weighted(0.1));
     let step = prop_oneof![
-        5 => offer.prop_map(|(tenant, priority, cost, deadline_ms, begun)| {
-            Step::Offer { tenant, priority, cost, deadline_ms, begun }
+        5 => enqueue.prop_map(|(tenant, priority, cost, deadline_ms, is_failover)| {
+            Step::Enqueue { tenant, priority, cost, deadline_ms, is_failover }
         }),
         3 => (1u64..600).prop_map(Step::Pop),
         1 => Just(Step::Park),
-        1 => (0usize..12).prop_map(Step::SetAside),
+        1 => (0usize..12).prop_map(Step::SuspendTenant),
         1 => Just(Step::Unpark),
         1 => (0usize..50).prop_map(Step::Cancel),
-        2 => (0u64..3_000).prop_map(Step::Look),
+        2 => (0u64..3_000).prop_map(Step::Rescore),
         1 => Just(Step::Expire),
-        2 => (1u64..400).prop_map(Step::Pass),
+        2 => (1u64..400).prop_map(Step::Advance),
     ];
     proptest::collection::vec(step, 0..150)
 }
 
-/// A queue and what has become of all that came.
-struct World {
-    queue: Queue<u64>,
+/// A queue and a reference model of its contents.
+struct Harness {
+    queue: FairQueue<u64>,
     now: Duration,
-    number: u64,
-    waiting: HashMap<u64, Place>,
-    /// Some are passed over.
-    passed: bool,
+    request_id: u64,
+    waiting: HashMap<u64, EntryId>,
+    /// Whether a request may be parked or a tenant suspended.
+    has_parked: bool,
 }
 
-impl World {
-    fn offer(&mut self, claim: Claim) -> Result<(), TestCaseError> {
-        self.number += 1;
-        let Claim { begun, priority, .. } = claim;
-        match self.queue.offer(claim, self.number, self.now) {
-            Ok((place, displaced)) => {
+impl Harness {
+    fn enqueue(&mut self, attrs: QueueAttributes) -> Result<(), TestCaseError> {
+        self.request_id += 1;
+        let QueueAttributes { is_failover, priority, .. } = attrs;
+        match self.queue.enqueue(attrs, self.request_id, self.now) {
+            Ok((entry_id, displaced)) => {
                 if let Some(displaced) = displaced {
-                    prop_assert!(!displaced.claim.begun && !begun);
-                    prop_assert!(displaced.claim.priority >= priority);
+                    prop_assert!(!displaced.attrs.is_failover && !is_failover);
+                    prop_assert!(displaced.attrs.priority >= priority);
                     prop_assert!(self.waiting.remove(&displaced.payload).is_some());
                 }
-                self.waiting.insert(self.number, place);
+                self.waiting.insert(self.request_id, entry_id);
             }
-            Err((_, returned)) => prop_assert!(returned == self.number && !begun),
+            Err((_, returned)) => prop_assert!(returned == self.request_id && !is_failover),
         }
         Ok(())
     }
 
     fn step(&mut self, step: Step) -> Result<(), TestCaseError> {
-        let Self { queue, now, waiting, passed, .. } = self;
+        let Self { queue, now, waiting, has_parked, .. } = self;
         match step {
-            Step::Offer { tenant, priority, cost, deadline_ms, begun } => {
+            Step::Enqueue { tenant, priority, cost, deadline_ms, is_failover } => {
                 let deadline = *now + ms(deadline_ms);
-                self.offer(Claim { deadline, begun, ..claim(&format!("t{tenant}"), priority, cost) })?;
+                self.enqueue(QueueAttributes { deadline, is_failover, ..new_attrs(&format!("t{tenant}"), priority, cost) })?;
             }
-            Step::Pop(computed) => match queue.next(*now) {
-                Some(place) => {
-                    let entry = queue.take_for(place, computed, *now).expect("it waits");
-                    prop_assert_eq!(waiting.remove(&entry.payload), Some(place));
+            Step::Pop(prefill_tokens) => match queue.peek(*now) {
+                Some(entry_id) => {
+                    let entry = queue.dequeue_with_cost(entry_id, prefill_tokens, *now).expect("request is queued");
+                    prop_assert_eq!(waiting.remove(&entry.payload), Some(entry_id));
                 }
-                None => prop_assert!(*passed || waiting.is_empty()),
+                None => prop_assert!(*has_parked || waiting.is_empty()),
             },
             Step::Park => {
-                if let Some(place) = queue.next(*now) {
-                    queue.park(place);
-                    *passed = true;
+                if let Some(entry_id) = queue.peek(*now) {
+                    queue.park(entry_id);
+                    *has_parked = true;
                 }
             }
-            Step::SetAside(at) => {
-                if let Some(place) = waiting.values().nth(at) {
-                    queue.set_aside(*place);
-                    *passed = true;
+            Step::SuspendTenant(index) => {
+                if let Some(entry_id) = waiting.values().nth(index) {
+                    queue.suspend_tenant(*entry_id);
+                    *has_parked = true;
                 }
             }
             Step::Unpark => {
-                queue.unpark();
-                *passed = false;
+                queue.unpark_all();
+                *has_parked = false;
             }
-            Step::Cancel(at) => {
-                let some = waiting.iter().nth(at).map(|(number, place)| (*number, *place));
-                if let Some((number, place)) = some {
-                    prop_assert_eq!(queue.remove(place, *now).map(|entry| entry.payload), Some(number));
-                    prop_assert!(queue.remove(place, *now).is_none());
-                    waiting.remove(&number);
+            Step::Cancel(index) => {
+                let target = waiting.iter().nth(index).map(|(request_id, entry_id)| (*request_id, *entry_id));
+                if let Some((request_id, entry_id)) = target {
+                    prop_assert_eq!(queue.remove(entry_id, *now).map(|entry| entry.payload), Some(request_id));
+                    prop_assert!(queue.remove(entry_id, *now).is_none());
+                    waiting.remove(&request_id);
                 }
             }
-            Step::Look(prefill) => {
-                let turn = queue.next(*now);
-                for place in turn.map(|turn| queue.reconsidered(turn, FRONT + MORE)).unwrap_or_default() {
-                    queue.judge(place, ms(prefill));
+            Step::Rescore(prefill) => {
+                let head = queue.peek(*now);
+                for entry_id in head.map(|head| queue.rescore_candidates(head, RESCORE_HEAD + RESCORE_WINDOW)).unwrap_or_default() {
+                    queue.update_prefill_time(entry_id, ms(prefill));
                 }
-                prop_assert_eq!(queue.next(*now).is_some(), turn.is_some());
+                prop_assert_eq!(queue.peek(*now).is_some(), head.is_some());
             }
             Step::Expire => {
                 for (entry, _) in queue.expire(*now) {
                     prop_assert!(waiting.remove(&entry.payload).is_some());
                 }
             }
-            Step::Pass(by) => *now += ms(by),
+            Step::Advance(elapsed_ms) => *now += ms(elapsed_ms),
         }
         Ok(())
     }
@@ -125,32 +125,31 @@ impl World {
     fn check(&self) -> Result<(), TestCaseError> {
         let queue = &self.queue;
         prop_assert_eq!(queue.len(), self.waiting.len());
-        let counted = queue.entries.values().filter(|entry| !entry.claim.begun).count();
-        prop_assert!(counted <= 12 && queue.tenants.values().all(|holding| holding.places <= 8));
-        let tokens: u64 = queue.lanes.values().map(Lane::tokens).sum();
-        prop_assert_eq!(tokens, queue.entries.values().map(|entry| entry.claim.cost_tokens).sum::<u64>());
+        let counted = queue.entries.values().filter(|entry| !entry.attrs.is_failover).count();
+        prop_assert!(counted <= 12 && queue.tenants.values().all(|usage| usage.num_queued <= 8));
+        let tokens: u64 = queue.classes.values().map(PriorityClass::tokens).sum();
+        prop_assert_eq!(tokens, queue.entries.values().map(|entry| entry.attrs.cost_tokens).sum::<u64>());
         Ok(())
     }
 }
 
 proptest! {
-    /// Whatever comes, goes, is passed over or expires: nobody is lost or told twice, bounds hold, and nothing is left at the end.
     #[test]
-    fn everybody_is_told_once_and_nothing_is_left(steps in steps(), order in 0usize..3) {
-        let order = [Order::ShortestMiss, Order::Deadline, Order::Cached][order];
-        let config = QueueConfig { places: 12, tenant_places: 8, overdue_ms: 500, order, ..QueueConfig::default() };
-        let (queue, waiting) = (Queue::new(config), HashMap::new());
-        let mut world = World { queue, now: ms(0), number: 0, waiting, passed: false };
+    fn every_request_leaves_once_and_no_state_leaks(steps in steps(), order in 0usize..3) {
+        let order = [QueueOrder::ShortestMiss, QueueOrder::Deadline, QueueOrder::Cached][order];
+        let config = QueueConfig { capacity: 12, tenant_capacity: 8, aging_threshold_ms: 500, order, ..QueueConfig::default() };
+        let (queue, waiting) = (FairQueue::new(config), HashMap::new());
+        let mut harness = Harness { queue, now: ms(0), request_id: 0, waiting, has_parked: false };
         for step in steps {
-            world.step(step)?;
-            world.check()?;
+            harness.step(step)?;
+            harness.check()?;
         }
-        let World { mut queue, now, mut waiting, .. } = world;
-        queue.unpark();
-        while let Some(number) = pop(&mut queue, now) {
-            prop_assert!(waiting.remove(&number).is_some());
+        let Harness { mut queue, now, mut waiting, .. } = harness;
+        queue.unpark_all();
+        while let Some(request_id) = pop(&mut queue, now) {
+            prop_assert!(waiting.remove(&request_id).is_some());
         }
-        prop_assert!(waiting.is_empty() && queue.ages.is_empty() && queue.deadlines.is_empty());
-        prop_assert!(queue.lanes.is_empty() && queue.tenants.is_empty() && queue.sizes.is_empty());
+        prop_assert!(waiting.is_empty() && queue.by_arrival.is_empty() && queue.deadlines.is_empty());
+        prop_assert!(queue.classes.is_empty() && queue.tenants.is_empty() && queue.tenants_by_usage.is_empty());
     }
 }

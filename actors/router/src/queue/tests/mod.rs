@@ -1,4 +1,4 @@
-//! What the tests of the queue share: claims, and short names for what is done with a queue.
+//! Shared helpers for the queue tests.
 
 use std::time::Duration;
 
@@ -19,36 +19,34 @@ fn ms(value: u64) -> Duration {
     Duration::from_millis(value)
 }
 
-fn claim(tenant: &str, priority: i32, cost_tokens: u64) -> Claim {
-    let (miss_tokens, deadline) = (cost_tokens, secs(3_600));
+fn new_attrs(tenant: &str, priority: i32, cost_tokens: u64) -> QueueAttributes {
+    let (uncached_tokens, deadline) = (cost_tokens, secs(3_600));
     let tenant = tenant.into();
-    Claim { tenant, weight: 1, priority, miss_tokens, cost_tokens, deadline, ..Claim::default() }
+    QueueAttributes { tenant, weight: 1, priority, uncached_tokens, cost_tokens, deadline, ..QueueAttributes::default() }
 }
 
-fn queue(config: QueueConfig) -> Queue<&'static str> {
-    Queue::new(config)
+fn queue(config: QueueConfig) -> FairQueue<&'static str> {
+    FairQueue::new(config)
 }
 
-fn put(queue: &mut Queue<&'static str>, claim: Claim, name: &'static str, now: Duration) -> Place {
-    queue.offer(claim, name, now).unwrap_or_else(|(refusal, _)| panic!("{name}: {refusal:?}")).0
+fn enqueue(queue: &mut FairQueue<&'static str>, attrs: QueueAttributes, name: &'static str, now: Duration) -> EntryId {
+    queue.enqueue(attrs, name, now).unwrap_or_else(|(rejection, _)| panic!("{name}: {rejection:?}")).0
 }
 
-/// Places are names; nothing is given back with them.
-fn drop_place(_: Place) {}
+fn ignore_id(_: EntryId) {}
 
-fn pop<T>(queue: &mut Queue<T>, now: Duration) -> Option<T> {
-    let place = queue.next(now)?;
-    queue.take(place, now).map(|entry| entry.payload)
+fn pop<T>(queue: &mut FairQueue<T>, now: Duration) -> Option<T> {
+    let entry_id = queue.peek(now)?;
+    queue.dequeue(entry_id, now).map(|entry| entry.payload)
 }
 
-fn refused(queue: &mut Queue<&'static str>, claim: Claim, now: Duration) -> Refusal {
-    match queue.offer(claim, "no", now) {
-        Err((refusal, _)) => refusal,
-        Ok((place, _)) => panic!("let in as {place:?}"),
+fn expect_rejection(queue: &mut FairQueue<&'static str>, attrs: QueueAttributes, now: Duration) -> QueueRejection {
+    match queue.enqueue(attrs, "no", now) {
+        Err((rejection, _)) => rejection,
+        Ok((entry_id, _)) => panic!("unexpectedly admitted as {entry_id:?}"),
     }
 }
 
-/// One in the queue of whom it was found out how long its prompt would be computed.
-fn found_out(tenant: &str, at: u64, prefill: u64) -> Claim {
-    Claim { deadline: secs(100) + ms(at), prefill: ms(prefill), ..claim(tenant, 0, 10) }
+fn attrs_with_prefill(tenant: &str, arrival_ms: u64, prefill_ms: u64) -> QueueAttributes {
+    QueueAttributes { deadline: secs(100) + ms(arrival_ms), prefill_time: ms(prefill_ms), ..new_attrs(tenant, 0, 10) }
 }

@@ -1,87 +1,87 @@
-//! Who is let in, who makes way, and what those are told who are not.
+//! Tests of load shedding and retry hints.
 
 use super::*;
 
 #[test]
-fn when_full_a_higher_class_displaces_the_last_of_the_lowest() {
-    let mut queue = queue(QueueConfig { places: 3, ..QueueConfig::default() });
-    put(&mut queue, claim("a", 0, 10), "usual", ms(0));
-    put(&mut queue, claim("a", 7, 10), "low-1", ms(1));
-    put(&mut queue, claim("a", 7, 10), "low-2", ms(2));
-    let refusal = refused(&mut queue, claim("a", 7, 10), ms(3));
-    assert_eq!(refusal, Refusal { reason: Reason::Full, retry_after: secs(1) });
-    let (_, displaced) = queue.offer(claim("a", -1, 10), "high", ms(4)).expect("let in");
+fn higher_priority_displaces_lowest_when_full() {
+    let mut queue = queue(QueueConfig { capacity: 3, ..QueueConfig::default() });
+    enqueue(&mut queue, new_attrs("a", 0, 10), "usual", ms(0));
+    enqueue(&mut queue, new_attrs("a", 7, 10), "low-1", ms(1));
+    enqueue(&mut queue, new_attrs("a", 7, 10), "low-2", ms(2));
+    let rejection = expect_rejection(&mut queue, new_attrs("a", 7, 10), ms(3));
+    assert_eq!(rejection, QueueRejection { reason: ShedReason::Full, retry_after: secs(1) });
+    let (_, displaced) = queue.enqueue(new_attrs("a", -1, 10), "high", ms(4)).expect("admitted");
     assert_eq!(displaced.map(|entry| entry.payload), Some("low-2"));
-    let (_, displaced) = queue.offer(claim("a", 0, 10), "usual-2", ms(5)).expect("let in");
+    let (_, displaced) = queue.enqueue(new_attrs("a", 0, 10), "usual-2", ms(5)).expect("admitted");
     assert_eq!(displaced.map(|entry| entry.payload), Some("low-1"));
-    assert_eq!(refused(&mut queue, claim("a", 0, 10), ms(6)).reason, Reason::Full);
+    assert_eq!(expect_rejection(&mut queue, new_attrs("a", 0, 10), ms(6)).reason, ShedReason::Full);
     assert_eq!(queue.len(), 3);
 }
 
 #[test]
-fn when_full_the_largest_tenant_makes_way_and_is_the_one_told_429() {
-    let mut queue = queue(QueueConfig { places: 4, ..QueueConfig::default() });
-    (0..4).for_each(|at| drop_place(put(&mut queue, claim("greedy", 0, 10), "greedy", ms(at))));
-    assert_eq!(refused(&mut queue, claim("greedy", 0, 10), ms(5)).reason, Reason::Full, "alone it is capacity");
+fn largest_tenant_is_displaced_and_tenant_capacity_is_enforced() {
+    let mut queue = queue(QueueConfig { capacity: 4, ..QueueConfig::default() });
+    (0..4).for_each(|step| ignore_id(enqueue(&mut queue, new_attrs("greedy", 0, 10), "greedy", ms(step))));
+    assert_eq!(expect_rejection(&mut queue, new_attrs("greedy", 0, 10), ms(5)).reason, ShedReason::Full, "a sole tenant is limited by total capacity");
     for _ in 0..2 {
-        let (_, displaced) = queue.offer(claim("modest", 0, 10), "modest", ms(6)).expect("let in");
+        let (_, displaced) = queue.enqueue(new_attrs("modest", 0, 10), "modest", ms(6)).expect("admitted");
         assert_eq!(displaced.map(|entry| entry.payload), Some("greedy"));
     }
     // Two each now.
-    assert_eq!(refused(&mut queue, claim("greedy", 0, 10), ms(7)).reason, Reason::Full);
-    let (_, displaced) = queue.offer(claim("third", 0, 10), "third", ms(8)).expect("let in");
+    assert_eq!(expect_rejection(&mut queue, new_attrs("greedy", 0, 10), ms(7)).reason, ShedReason::Full);
+    let (_, displaced) = queue.enqueue(new_attrs("third", 0, 10), "third", ms(8)).expect("admitted");
     assert!(displaced.is_some());
-    let low = refused(&mut queue, claim("fourth", 3, 10), ms(9));
-    assert_eq!(low.reason, Reason::Full, "a lower class displaces nobody");
-    let mut queue = self::queue(QueueConfig { tenant_places: 2, ..QueueConfig::default() });
-    (0..2).for_each(|at| drop_place(put(&mut queue, claim("greedy", 0, 10), "greedy", ms(at))));
-    assert_eq!(refused(&mut queue, claim("greedy", 0, 10), ms(3)).reason, Reason::TenantShare);
-    (0..5).for_each(|at| drop_place(put(&mut queue, claim("", 0, 10), "nobody's", ms(at))));
+    let low = expect_rejection(&mut queue, new_attrs("fourth", 3, 10), ms(9));
+    assert_eq!(low.reason, ShedReason::Full, "a lower priority cannot displace entries");
+    let mut queue = self::queue(QueueConfig { tenant_capacity: 2, ..QueueConfig::default() });
+    (0..2).for_each(|step| ignore_id(enqueue(&mut queue, new_attrs("greedy", 0, 10), "greedy", ms(step))));
+    assert_eq!(expect_rejection(&mut queue, new_attrs("greedy", 0, 10), ms(3)).reason, ShedReason::TenantShare);
+    (0..5).for_each(|step| ignore_id(enqueue(&mut queue, new_attrs("", 0, 10), "anonymous", ms(step))));
 }
 
 #[test]
-fn a_request_that_would_come_too_late_is_told_at_once_and_when_to_come_back() {
-    let mut queue: Queue<u64> = Queue::new(QueueConfig { wait_ms_max: 10_000, ..QueueConfig::default() });
-    // Some are told that it is hopeless, which is what this is about.
-    let waiting = |queue: &mut Queue<u64>, at| queue.offer(claim("a", 0, 100), at, ms(at)).map(|_| ()).unwrap_or(());
-    (0..20).for_each(|at| waiting(&mut queue, at));
-    // 100 tokens every 100 ms: a thousand a second.
-    for at in 1..=20 {
-        pop(&mut queue, ms(at * 100));
-        waiting(&mut queue, at * 100);
+fn predicted_timeout_is_rejected_with_retry_after() {
+    let mut queue: FairQueue<u64> = FairQueue::new(QueueConfig { max_wait_ms: 10_000, ..QueueConfig::default() });
+    // Some of these requests are expected to be rejected.
+    let try_enqueue = |queue: &mut FairQueue<u64>, now_ms| queue.enqueue(new_attrs("a", 0, 100), now_ms, ms(now_ms)).map(|_| ()).unwrap_or(());
+    (0..20).for_each(|step| try_enqueue(&mut queue, step));
+    // Drain at 1,000 tokens/s.
+    for step in 1..=20 {
+        pop(&mut queue, ms(step * 100));
+        try_enqueue(&mut queue, step * 100);
     }
-    (0..200).for_each(|at| waiting(&mut queue, 2_000 + at));
-    let refused = queue.offer(claim("a", 0, 100), 0, ms(2_300)).map_err(|(refusal, _)| refusal);
-    let Err(Refusal { reason: Reason::Hopeless, retry_after }) = refused else { panic!("{refused:?}") };
-    // What is ahead takes about 10 s, which is as long as it may wait: it fits again soon.
+    (0..200).for_each(|step| try_enqueue(&mut queue, 2_000 + step));
+    let result = queue.enqueue(new_attrs("a", 0, 100), 0, ms(2_300)).map_err(|(rejection, _)| rejection);
+    let Err(QueueRejection { reason: ShedReason::PredictedTimeout, retry_after }) = result else { panic!("{result:?}") };
+    // The backlog barely exceeds the 10 s limit, so the retry delay is short.
     assert!(retry_after >= secs(1) && retry_after <= secs(3), "{retry_after:?}");
     assert!((90..130).contains(&queue.len()), "{} wait", queue.len());
-    // Its own part is small, so another tenant would not wait long; a higher class not at all.
-    assert!(queue.wait(&claim("b", 0, 100)) < secs(1));
-    assert_eq!(queue.wait(&claim("b", -1, 100)), Duration::ZERO);
-    queue.offer(claim("b", 0, 100), 0, ms(2_300)).expect("let in");
+    // Another tenant waits only briefly, and a higher priority not at all.
+    assert!(queue.estimate_wait(&new_attrs("b", 0, 100)) < secs(1));
+    assert_eq!(queue.estimate_wait(&new_attrs("b", -1, 100)), Duration::ZERO);
+    queue.enqueue(new_attrs("b", 0, 100), 0, ms(2_300)).expect("admitted");
 }
 
 #[test]
-fn what_expires_says_why() {
-    let mut queue = queue(QueueConfig { wait_ms_max: 5_000, ..QueueConfig::default() });
-    put(&mut queue, Claim { deadline: ms(1_500), ..claim("a", 0, 10) }, "short", ms(0));
-    put(&mut queue, claim("a", 0, 10), "long", ms(0));
+fn expiry_distinguishes_deadline_from_timeout() {
+    let mut queue = queue(QueueConfig { max_wait_ms: 5_000, ..QueueConfig::default() });
+    enqueue(&mut queue, QueueAttributes { deadline: ms(1_500), ..new_attrs("a", 0, 10) }, "short", ms(0));
+    enqueue(&mut queue, new_attrs("a", 0, 10), "long", ms(0));
     assert!(queue.expire(ms(1_499)).is_empty());
-    let mut gone =
-        |now| queue.expire(now).into_iter().map(|(entry, why)| (entry.payload, why.reason)).collect::<Vec<_>>();
-    assert_eq!(gone(ms(1_500)), [("short", Reason::Deadline)]);
-    assert_eq!(gone(ms(5_000)), [("long", Reason::Waited)]);
+    let mut expire =
+        |now| queue.expire(now).into_iter().map(|(entry, rejection)| (entry.payload, rejection.reason)).collect::<Vec<_>>();
+    assert_eq!(expire(ms(1_500)), [("short", ShedReason::Deadline)]);
+    assert_eq!(expire(ms(5_000)), [("long", ShedReason::Timeout)]);
 }
 
 /// A queue with one waiting request and a measured drain rate of one token in ten seconds.
-fn stalled_queue() -> (Queue<u32>, Place) {
-    let mut queue = Queue::new(QueueConfig::default());
-    let (served, _) = queue.offer(claim("a", 0, 1), 0, ms(0)).expect("admitted");
-    let (waiting, _) = queue.offer(claim("a", 0, 1_000), 1, ms(0)).expect("admitted");
-    queue.take(served, ms(20_000));
-    let (refusal, _) = queue.offer(claim("a", 0, 1_000), 2, ms(20_000)).expect_err("overloaded");
-    assert_eq!(refusal.reason, Reason::Hopeless);
+fn stalled_queue() -> (FairQueue<u32>, EntryId) {
+    let mut queue = FairQueue::new(QueueConfig::default());
+    let (served, _) = queue.enqueue(new_attrs("a", 0, 1), 0, ms(0)).expect("admitted");
+    let (waiting, _) = queue.enqueue(new_attrs("a", 0, 1_000), 1, ms(0)).expect("admitted");
+    queue.dequeue(served, ms(20_000));
+    let (rejection, _) = queue.enqueue(new_attrs("a", 0, 1_000), 2, ms(20_000)).expect_err("overloaded");
+    assert_eq!(rejection.reason, ShedReason::PredictedTimeout);
     (queue, waiting)
 }
 
@@ -90,12 +90,12 @@ fn drain_rate_learned_under_overload_does_not_reject_a_later_burst() {
     let (mut queue, waiting) = stalled_queue();
     queue.remove(waiting, ms(20_000));
     for request in 0..10 {
-        queue.offer(claim("a", 0, 1_000), request, ms(20_001)).expect("admitted");
+        queue.enqueue(new_attrs("a", 0, 1_000), request, ms(20_001)).expect("admitted");
     }
 }
 
 #[test]
 fn drain_rate_does_not_reject_a_request_with_a_free_worker() {
     let (mut queue, _) = stalled_queue();
-    queue.offer(Claim { has_capacity: true, ..claim("a", 0, 1_000) }, 3, ms(20_000)).expect("admitted");
+    queue.enqueue(QueueAttributes { has_capacity: true, ..new_attrs("a", 0, 1_000) }, 3, ms(20_000)).expect("admitted");
 }

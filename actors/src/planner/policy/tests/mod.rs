@@ -1,4 +1,4 @@
-//! The planner beside a model of a cluster: every trace must come to rest, and nothing may swing.
+//! Convergence and stability tests of the autoscaler against a simulated cluster.
 
 mod simulated_cluster;
 mod faults;

@@ -1,4 +1,4 @@
-//! A cluster as water: prompts and answers flow through its workers, and the planner looks at it once an interval.
+//! Fluid model of a cluster controlled by the autoscaler.
 
 use std::time::Duration;
 
@@ -6,237 +6,229 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
 
-use crate::planner::policy::Action;
-use crate::planner::policy::Fleet;
-use crate::planner::policy::Mode;
+use crate::planner::policy::ScalingAction;
+use crate::planner::policy::ReplicaCounts;
+use crate::planner::policy::PlannerMode;
 use crate::planner::policy::Observation;
-use crate::planner::policy::Outlook;
-use crate::planner::policy::Plan;
-use crate::planner::policy::Rules;
-use starling_router::stats::traffic::Seen;
-use crate::planner::policy::WorkerSeen;
-use starling_protocol::disagg::Role;
-use starling_protocol::load::Rates;
+use crate::planner::policy::Evaluation;
+use crate::planner::policy::Autoscaler;
+use crate::planner::policy::AutoscalerConfig;
+use starling_router::stats::traffic::TrafficCounters;
+use crate::planner::policy::WorkerObservation;
+use starling_protocol::disagg::WorkerRole;
+use starling_protocol::load::StepRates;
 
-/// Parts of an interval that are reckoned one by one.
-const PARTS: u32 = 20;
+const STEPS_PER_INTERVAL: u32 = 20;
 
-/// Prompts that wait for a worker, in milliseconds of its work, and answers, at most.
-const QUEUE_MS: f64 = 30_000.0;
-const ANSWERS: f64 = 256.0;
+/// Per-worker backlog limit.
+const MAX_PREFILL_BACKLOG_MS: f64 = 30_000.0;
+const MAX_RUNNING: f64 = 256.0;
 
-/// What comes in.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Load {
+pub(super) struct Workload {
     pub(super) rate: f64,
-    pub(super) prompt: f64,
-    pub(super) answer: f64,
+    pub(super) prompt_tokens: f64,
+    pub(super) output_tokens: f64,
 }
 
-/// Speeds of one worker: 20 prompts of 500 tokens a second, or 320 tokens of answers a second in batches of 16.
-pub(super) const RATES: Rates = Rates { prefill_ms_per_token: 0.1, decode_ms_per_sequence: 1.0, step_ms: 9.0 };
+/// Step costs of one worker, which prefills 20 prompts of 500 tokens per second.
+pub(super) const RATES: StepRates = StepRates { prefill_ms_per_token: 0.1, decode_ms_per_sequence: 1.0, step_ms: 9.0 };
 
 #[derive(Debug, Clone)]
 struct Worker {
     id: u16,
-    role: Role,
-    /// Looks until it is there.
-    comes_in: u32,
-    drains: bool,
+    role: WorkerRole,
+    /// Intervals until the worker is ready.
+    ready_in: u32,
+    draining: bool,
 }
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Cluster {
-    pub(super) rules: Rules,
-    pub(super) plan: Plan,
+pub(super) struct FluidCluster {
+    pub(super) config: AutoscalerConfig,
+    pub(super) autoscaler: Autoscaler,
     workers: Vec<Worker>,
-    next: u16,
+    next_id: u16,
     pub(super) now: Duration,
-    prompts_ms: f64,
+    prefill_backlog_ms: f64,
     running: f64,
     arrived: f64,
-    ended: f64,
-    /// Looks that a new worker takes.
-    pub(super) start_looks: u32,
-    /// By how much its workers are slower than they say.
-    pub(super) slower: f64,
-    /// Whether what starts and stops workers fails.
-    pub(super) fails: bool,
-    /// What was carried out, and when.
-    pub(super) changes: Vec<(Duration, Action)>,
-    pub(super) last: Option<Outlook>,
+    completed: f64,
+    pub(super) startup_intervals: u32,
+    /// Ratio of actual to reported step time.
+    pub(super) slowdown: f64,
+    pub(super) hook_fails: bool,
+    /// Applied actions and their times.
+    pub(super) changes: Vec<(Duration, ScalingAction)>,
+    pub(super) last_evaluation: Option<Evaluation>,
 }
 
-impl Cluster {
-    pub(super) fn new(fleet: Fleet, rules: Rules) -> Self {
+impl FluidCluster {
+    pub(super) fn new(replicas: ReplicaCounts, config: AutoscalerConfig) -> Self {
         let mut cluster = Self {
-            rules,
-            plan: Plan::new(rules, Duration::ZERO),
+            config,
+            autoscaler: Autoscaler::new(config, Duration::ZERO),
             workers: Vec::new(),
-            next: 0,
+            next_id: 0,
             now: Duration::ZERO,
-            prompts_ms: 0.0,
+            prefill_backlog_ms: 0.0,
             running: 0.0,
             arrived: 0.0,
-            ended: 0.0,
-            start_looks: 1,
-            slower: 1.0,
-            fails: false,
+            completed: 0.0,
+            startup_intervals: 1,
+            slowdown: 1.0,
+            hook_fails: false,
             changes: Vec::new(),
-            last: None,
+            last_evaluation: None,
         };
-        cluster.grow_to(fleet, 0);
+        cluster.scale_up_to(replicas, 0);
         cluster
     }
 
-    pub(super) fn acting() -> Rules {
-        Rules { mode: Mode::Act, scales: true, ..Rules::default() }
+    pub(super) fn act_config() -> AutoscalerConfig {
+        AutoscalerConfig { mode: PlannerMode::Act, can_scale: true, ..AutoscalerConfig::default() }
     }
 
-    /// Those that are there.
-    pub(super) fn fleet(&self) -> Fleet {
-        let there = self.workers.iter().filter(|worker| worker.comes_in == 0 && !worker.drains);
-        there.fold(Fleet::default(), |fleet, worker| fleet.with(worker.role))
+    /// Counts ready workers that are not draining.
+    pub(super) fn replicas(&self) -> ReplicaCounts {
+        let active = self.workers.iter().filter(|worker| worker.ready_in == 0 && !worker.draining);
+        active.fold(ReplicaCounts::default(), |replicas, worker| replicas.with_added(worker.role))
     }
 
-    /// Processes that run, whatever they do.
-    pub(super) fn processes(&self) -> u32 {
+    /// Includes starting and draining workers.
+    pub(super) fn num_processes(&self) -> u32 {
         self.workers.len() as u32
     }
 
-    pub(super) fn grow_to(&mut self, fleet: Fleet, comes_in: u32) {
-        for role in [Role::Both, Role::Prefill, Role::Decode] {
-            let there = self.workers.iter().filter(|worker| worker.role == role && !worker.drains).count() as u32;
-            for _ in there..fleet.count(role) {
-                self.workers.push(Worker { id: self.next, role, comes_in, drains: false });
-                self.next += 1;
+    pub(super) fn scale_up_to(&mut self, replicas: ReplicaCounts, ready_in: u32) {
+        for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
+            let active = self.workers.iter().filter(|worker| worker.role == role && !worker.draining).count() as u32;
+            for _ in active..replicas.count(role) {
+                self.workers.push(Worker { id: self.next_id, role, ready_in, draining: false });
+                self.next_id += 1;
             }
         }
     }
 
-    /// One interval, and the look after it.
-    pub(super) fn look(&mut self, load: Load) -> Outlook {
-        let observation = self.flow(load);
-        self.look_at(&observation)
+    /// Simulates one interval and runs the autoscaler.
+    pub(super) fn tick(&mut self, load: Workload) -> Evaluation {
+        let observation = self.simulate_interval(load);
+        self.evaluate(&observation)
     }
 
-    /// The look alone.
-    pub(super) fn look_at(&mut self, observation: &Observation) -> Outlook {
-        let outlook = self.plan.look(observation, self.now);
-        if self.plan.carries_out(&outlook.decision.action) {
-            self.carry_out(&outlook.decision.action);
+    pub(super) fn evaluate(&mut self, observation: &Observation) -> Evaluation {
+        let evaluation = self.autoscaler.evaluate(observation, self.now);
+        if self.autoscaler.should_apply(&evaluation.decision.action) {
+            self.apply(&evaluation.decision.action);
         }
-        self.last = Some(outlook.clone());
-        outlook
+        self.last_evaluation = Some(evaluation.clone());
+        evaluation
     }
 
-    fn carry_out(&mut self, action: &Action) {
+    fn apply(&mut self, action: &ScalingAction) {
         self.changes.push((self.now, action.clone()));
         match action {
-            Action::Hold => {}
-            Action::Switch { worker, to, .. } => {
-                let found = self.workers.iter_mut().find(|known| known.id == worker.index).expect("there");
+            ScalingAction::Hold => {}
+            ScalingAction::Switch { worker, to, .. } => {
+                let found = self.workers.iter_mut().find(|candidate| candidate.id == worker.index).expect("worker exists");
                 found.role = *to;
-                self.plan.done(self.now);
+                self.autoscaler.on_action_succeeded(self.now);
             }
-            Action::Scale { .. } if self.fails => self.plan.failed(self.now),
-            Action::Scale { wanted, remove } => {
-                self.workers.retain(|known| !remove.iter().any(|gone| gone.index == known.id));
-                self.grow_to(*wanted, self.start_looks);
-                self.plan.done(self.now);
+            ScalingAction::Scale { .. } if self.hook_fails => self.autoscaler.on_action_failed(self.now),
+            ScalingAction::Scale { desired, remove } => {
+                self.workers.retain(|candidate| !remove.iter().any(|removed| removed.index == candidate.id));
+                self.scale_up_to(*desired, self.startup_intervals);
+                self.autoscaler.on_action_succeeded(self.now);
             }
-            Action::Drain { worker, .. } => {
-                self.workers.iter_mut().find(|known| known.id == worker.index).expect("there").drains = true;
-                self.plan.emptied(worker);
+            ScalingAction::Drain { worker, .. } => {
+                self.workers.iter_mut().find(|candidate| candidate.id == worker.index).expect("worker exists").draining = true;
+                self.autoscaler.on_worker_drained(worker);
             }
         }
     }
 
-    /// What flows in one interval.
-    pub(super) fn flow(&mut self, load: Load) -> Observation {
+    pub(super) fn simulate_interval(&mut self, load: Workload) -> Observation {
         for worker in &mut self.workers {
-            worker.comes_in = worker.comes_in.saturating_sub(1);
+            worker.ready_in = worker.ready_in.saturating_sub(1);
         }
-        let (fleet, mut seen) = (self.fleet(), Seen::default());
-        let (window, part) = (self.rules.interval, self.rules.interval.as_secs_f64() / f64::from(PARTS));
+        let (replicas, mut traffic) = (self.replicas(), TrafficCounters::default());
+        let (window, step_secs) = (self.config.interval, self.config.interval.as_secs_f64() / f64::from(STEPS_PER_INTERVAL));
         let (mut prefilled, mut generated) = (0.0, 0.0);
-        let token_ms = RATES.prefill_ms_per_token * self.slower;
-        let prompt_ms = load.prompt * token_ms;
-        for _ in 0..PARTS {
-            self.arrived += load.rate * part;
-            self.prompts_ms += load.rate * part * prompt_ms;
-            let shares = self.shares(fleet, load);
-            let done = self.prompts_ms.min(shares.0 * part * 1e3);
-            self.prompts_ms -= done;
+        let token_ms = RATES.prefill_ms_per_token * self.slowdown;
+        let prompt_ms = load.prompt_tokens * token_ms;
+        for _ in 0..STEPS_PER_INTERVAL {
+            self.arrived += load.rate * step_secs;
+            self.prefill_backlog_ms += load.rate * step_secs * prompt_ms;
+            let allocation = self.allocation(replicas, load);
+            let done = self.prefill_backlog_ms.min(allocation.0 * step_secs * 1e3);
+            self.prefill_backlog_ms -= done;
             prefilled += done / token_ms;
             self.running += done / prompt_ms.max(1e-9);
-            let batch = (self.running / shares.1.max(1e-9)).min(64.0);
-            let step_ms = (RATES.step_ms + batch * RATES.decode_ms_per_sequence) * self.slower;
-            let tokens = (batch * shares.1 / step_ms * part * 1e3).min(self.running * load.answer);
+            let batch = (self.running / allocation.1.max(1e-9)).min(64.0);
+            let step_ms = (RATES.step_ms + batch * RATES.decode_ms_per_sequence) * self.slowdown;
+            let tokens = (batch * allocation.1 / step_ms * step_secs * 1e3).min(self.running * load.output_tokens);
             generated += tokens;
-            self.running -= tokens / load.answer;
-            self.ended += tokens / load.answer;
-            // More than that is refused, as a router does.
-            let workers = f64::from(fleet.total());
-            self.prompts_ms = self.prompts_ms.min(QUEUE_MS * workers);
-            self.running = self.running.min(ANSWERS * workers);
-            let wait_ms = self.prompts_ms / shares.0.max(1e-9);
-            for _ in 0..take(&mut self.arrived) {
-                seen.arrived(load.prompt as u32);
-                seen.ttft.add(wait_ms + prompt_ms + RATES.step_ms);
+            self.running -= tokens / load.output_tokens;
+            self.completed += tokens / load.output_tokens;
+            // Shed excess load, as a router would.
+            let workers = f64::from(replicas.total());
+            self.prefill_backlog_ms = self.prefill_backlog_ms.min(MAX_PREFILL_BACKLOG_MS * workers);
+            self.running = self.running.min(MAX_RUNNING * workers);
+            let wait_ms = self.prefill_backlog_ms / allocation.0.max(1e-9);
+            for _ in 0..take_integer_part(&mut self.arrived) {
+                traffic.record_arrival(load.prompt_tokens as u32);
+                traffic.ttft.record(wait_ms + prompt_ms + RATES.step_ms);
             }
-            for _ in 0..take(&mut self.ended) {
-                seen.ended += 1;
-                seen.answer_tokens += load.answer as u64;
-                seen.itl.add(step_ms);
+            for _ in 0..take_integer_part(&mut self.completed) {
+                traffic.completed += 1;
+                traffic.output_tokens += load.output_tokens as u64;
+                traffic.itl.record(step_ms);
             }
         }
         self.now += window;
-        let workers = self.seen(fleet, prefilled, generated);
-        Observation { window, seen, missing: Vec::new(), workers, block_tokens: 16 }
+        let workers = self.observe_workers(replicas, prefilled, generated);
+        Observation { window, traffic, missing: Vec::new(), workers, block_size: 16 }
     }
 
-    /// Workers' time for prompts and for answers, as engines share it out: prompts first.
-    fn shares(&self, fleet: Fleet, load: Load) -> (f64, f64) {
-        let prompts = load.rate * load.prompt * RATES.prefill_ms_per_token * self.slower / 1e3 + self.prompts_ms / 1e3;
-        let (own, others) = (f64::from(fleet.prefill), f64::from(fleet.decode));
-        let both = if own + f64::from(fleet.both) == 0.0 { others } else { f64::from(fleet.both) };
-        let lent = (prompts - own).clamp(0.0, both * 0.9);
-        let decode = if own + f64::from(fleet.both) == 0.0 { 0.0 } else { others };
-        (own + lent, decode + both - lent)
+    /// Divides capacity between prefill and decode, prioritizing prefill as engines do.
+    fn allocation(&self, replicas: ReplicaCounts, load: Workload) -> (f64, f64) {
+        let prefill_demand = load.rate * load.prompt_tokens * RATES.prefill_ms_per_token * self.slowdown / 1e3 + self.prefill_backlog_ms / 1e3;
+        let (num_prefill, num_decode) = (f64::from(replicas.prefill), f64::from(replicas.decode));
+        let both = if num_prefill + f64::from(replicas.both) == 0.0 { num_decode } else { f64::from(replicas.both) };
+        let shared_prefill = (prefill_demand - num_prefill).clamp(0.0, both * 0.9);
+        let decode = if num_prefill + f64::from(replicas.both) == 0.0 { 0.0 } else { num_decode };
+        (num_prefill + shared_prefill, decode + both - shared_prefill)
     }
 
-    fn seen(&self, fleet: Fleet, prefilled: f64, generated: f64) -> Vec<WorkerSeen> {
-        let answering = f64::from((fleet.decode + fleet.both).max(1));
-        let computing = f64::from((fleet.prefill + fleet.both).max(1));
-        let there = self.workers.iter().filter(|worker| worker.comes_in == 0 && !worker.drains);
-        let of = |worker: &Worker| {
-            let running = if worker.role.decodes() { (self.running / answering).min(64.0) } else { 0.0 };
-            let queued = self.prompts_ms / RATES.prefill_ms_per_token / computing;
-            WorkerSeen {
+    fn observe_workers(&self, replicas: ReplicaCounts, prefilled: f64, generated: f64) -> Vec<WorkerObservation> {
+        let num_decoders = f64::from((replicas.decode + replicas.both).max(1));
+        let num_prefillers = f64::from((replicas.prefill + replicas.both).max(1));
+        let active = self.workers.iter().filter(|worker| worker.ready_in == 0 && !worker.draining);
+        let observe = |worker: &Worker| {
+            let running = if worker.role.can_decode() { (self.running / num_decoders).min(64.0) } else { 0.0 };
+            let queued = self.prefill_backlog_ms / RATES.prefill_ms_per_token / num_prefillers;
+            WorkerObservation {
                 running: running.round() as u32,
-                queued_tokens: if worker.role.prefills() { queued as u64 } else { 0 },
-                prefilled: if worker.role.prefills() { (prefilled / computing) as u64 } else { 0 },
-                generated: if worker.role.decodes() { (generated / answering) as u64 } else { 0 },
-                ..worker_seen(worker.id, worker.role)
+                queued_tokens: if worker.role.can_prefill() { queued as u64 } else { 0 },
+                prefilled: if worker.role.can_prefill() { (prefilled / num_prefillers) as u64 } else { 0 },
+                generated: if worker.role.can_decode() { (generated / num_decoders) as u64 } else { 0 },
+                ..idle_worker(worker.id, worker.role)
             }
         };
-        there.map(of).collect()
+        active.map(observe).collect()
     }
 }
 
-/// A worker without work.
-pub(super) fn worker_seen(id: u16, role: Role) -> WorkerSeen {
-    WorkerSeen {
+pub(super) fn idle_worker(id: u16, role: WorkerRole) -> WorkerObservation {
+    WorkerObservation {
         id: WorkerId { node: NodeId::new("n").expect("name"), index: id },
         incarnation: Incarnation(1),
         role,
-        sound: true,
+        healthy: true,
         removable: true,
         rates: Some(RATES),
-        sequences_max: 64,
-        step_tokens: u32::MAX,
+        max_num_seqs: 64,
+        max_num_batched_tokens: u32::MAX,
         blocks: 100_000,
         blocks_pinned: 0,
         running: 0,
@@ -247,8 +239,7 @@ pub(super) fn worker_seen(id: u16, role: Role) -> WorkerSeen {
     }
 }
 
-/// The whole part, which is taken away.
-fn take(value: &mut f64) -> u32 {
+fn take_integer_part(value: &mut f64) -> u32 {
     let whole = value.floor().max(0.0);
     *value -= whole;
     whole as u32

@@ -1,4 +1,5 @@
-//! Both sides and a network between them that loses, repeats and reorders: whatever happens, everything comes back.
+//! Property test: leases leak no blocks over a network that drops, duplicates and reorders
+//! messages.
 
 use std::collections::BTreeMap;
 use std::collections::HashSet;
@@ -8,113 +9,112 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Both sides with a network between them that loses, repeats and reorders.
-struct World {
+struct Simulation {
     now: Duration,
-    holder: Option<Holder>,
-    holder_life: u64,
-    taker: Taker,
-    /// Pins that the holder's pool counts, by ticket; empty in a new life.
-    pins: BTreeMap<HolderTicket, usize>,
-    /// Room that the taker's pool counts.
-    room: HashSet<BlockSlot>,
+    producer: Option<ProducerCore>,
+    producer_incarnation: u64,
+    consumer: ConsumerCore,
+    /// Pin counts of the producer's pool; cleared on restart.
+    pins: BTreeMap<ProducerLeaseId, usize>,
+    /// Blocks reserved in the consumer's pool.
+    reserved: HashSet<BlockSlot>,
     free: Vec<BlockSlot>,
-    to_holder: VecDeque<Message>,
-    to_taker: VecDeque<Answer>,
-    flights: Vec<(TakerTicket, Vec<Piece>)>,
+    to_producer: VecDeque<ConsumerMessage>,
+    to_consumer: VecDeque<ProducerMessage>,
+    inflight: Vec<(ConsumerLeaseId, Vec<BlockCopy>)>,
     next_request: u128,
     attempts: BTreeMap<u128, u32>,
 }
 
 #[derive(Debug, Clone)]
-enum Message {
-    Ask(Asked),
-    Say(HolderTicket, AttemptId, Word),
+enum ConsumerMessage {
+    Open(LeaseRequest),
+    Op(ProducerLeaseId, AttemptId, LeaseOp),
 }
 
 #[derive(Debug, Clone)]
-enum Answer {
-    Accepted(TakerTicket, HolderTicket),
-    Granted(TakerTicket, HolderTicket, Vec<Granted>),
-    Over(TakerTicket),
+enum ProducerMessage {
+    Accepted(ConsumerLeaseId, ProducerLeaseId),
+    Granted(ConsumerLeaseId, ProducerLeaseId, Vec<GrantedBlock>),
+    Closed(ConsumerLeaseId),
 }
 
 #[derive(Debug, Clone)]
-enum Deed {
-    Want { blocks: u32, again: bool },
-    ToHolder { at: usize, lose: bool, twice: bool },
-    ToTaker { at: usize, lose: bool, twice: bool },
-    Pin { ticket: u64, count: u32 },
-    Fly,
-    Land { at: usize, result: u8 },
-    End { ticket: u64 },
-    HolderDies,
-    PeerGone,
-    Pass { ms: u64 },
+enum Action {
+    OpenLease { blocks: u32, retry: bool },
+    DeliverToProducer { index: usize, lose: bool, duplicate: bool },
+    DeliverToConsumer { index: usize, lose: bool, duplicate: bool },
+    Pin { lease_id: u64, count: u32 },
+    StartTransfer,
+    FinishTransfer { index: usize, result: u8 },
+    Abort { lease_id: u64 },
+    RestartProducer,
+    Disconnect,
+    AdvanceTime { ms: u64 },
 }
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
-    let any_at = 0usize..8;
-    let deed = prop_oneof![
-        3 => (1u32..6, any::<bool>()).prop_map(|(blocks, again)| Deed::Want { blocks, again }),
-        6 => (any_at.clone(), prop::bool::weighted(0.1), prop::bool::weighted(0.1))
-            .prop_map(|(at, lose, twice)| Deed::ToHolder { at, lose, twice }),
-        6 => (any_at.clone(), prop::bool::weighted(0.1), prop::bool::weighted(0.1))
-            .prop_map(|(at, lose, twice)| Deed::ToTaker { at, lose, twice }),
-        4 => (1u64..20, 1u32..4).prop_map(|(ticket, count)| Deed::Pin { ticket, count }),
-        4 => Just(Deed::Fly),
-        4 => (any_at, 0u8..6).prop_map(|(at, result)| Deed::Land { at, result }),
-        1 => (1u64..20).prop_map(|ticket| Deed::End { ticket }),
-        1 => Just(Deed::HolderDies),
-        1 => Just(Deed::PeerGone),
-        3 => prop_oneof![1u64..200, Just(5_000u64)].prop_map(|ms| Deed::Pass { ms }),
+fn actions() -> impl Strategy<Value = Vec<Action>> {
+    let any_index = 0usize..8;
+    let action = prop_oneof![
+        3 => (1u32..6, any::<bool>()).prop_map(|(blocks, retry)| Action::OpenLease { blocks, retry }),
+        6 => (any_index.clone(), prop::bool::weighted(0.1), prop::bool::weighted(0.1))
+            .prop_map(|(index, lose, duplicate)| Action::DeliverToProducer { index, lose, duplicate }),
+        6 => (any_index.clone(), prop::bool::weighted(0.1), prop::bool::weighted(0.1))
+            .prop_map(|(index, lose, duplicate)| Action::DeliverToConsumer { index, lose, duplicate }),
+        4 => (1u64..20, 1u32..4).prop_map(|(lease_id, count)| Action::Pin { lease_id, count }),
+        4 => Just(Action::StartTransfer),
+        4 => (any_index, 0u8..6).prop_map(|(index, result)| Action::FinishTransfer { index, result }),
+        1 => (1u64..20).prop_map(|lease_id| Action::Abort { lease_id }),
+        1 => Just(Action::RestartProducer),
+        1 => Just(Action::Disconnect),
+        3 => prop_oneof![1u64..200, Just(5_000u64)].prop_map(|ms| Action::AdvanceTime { ms }),
     ];
-    prop::collection::vec(deed, 1..120)
+    prop::collection::vec(action, 1..120)
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
         Self {
             now: ms(0),
-            holder: Some(Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits())),
-            holder_life: 1,
-            taker: Taker::new(limits()),
+            producer: Some(ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits())),
+            producer_incarnation: 1,
+            consumer: ConsumerCore::new(limits()),
             pins: BTreeMap::new(),
-            room: HashSet::new(),
+            reserved: HashSet::new(),
             free: (0..64).map(BlockSlot).collect(),
-            to_holder: VecDeque::new(),
-            to_taker: VecDeque::new(),
-            flights: Vec::new(),
+            to_producer: VecDeque::new(),
+            to_consumer: VecDeque::new(),
+            inflight: Vec::new(),
             next_request: 0,
             attempts: BTreeMap::new(),
         }
     }
 
-    fn held(&mut self, effects: Vec<HolderEffect>) {
+    fn apply_producer_effects(&mut self, effects: Vec<ProducerEffect>) {
         for effect in effects {
             match effect {
-                HolderEffect::Release { ticket, slots } => {
-                    let pins = self.pins.get_mut(&ticket).expect("pins of a ticket that has some");
-                    *pins = pins.checked_sub(slots.len()).expect("never more pins back than were taken");
+                ProducerEffect::Release { lease_id, slots } => {
+                    let pins = self.pins.get_mut(&lease_id).expect("the lease has pins");
+                    *pins = pins.checked_sub(slots.len()).expect("pin count does not underflow");
                 }
-                HolderEffect::Ended { taker, .. } => self.to_taker.push_back(Answer::Over(taker)),
+                ProducerEffect::Ended { consumer_id, .. } => self.to_consumer.push_back(ProducerMessage::Closed(consumer_id)),
             }
         }
     }
 
-    fn took(&mut self, effects: Vec<TakerEffect>, theirs: Option<HolderTicket>) {
+    fn apply_consumer_effects(&mut self, effects: Vec<ConsumerEffect>, remote_id: Option<ProducerLeaseId>) {
         for effect in effects {
             match effect {
-                TakerEffect::Renew { .. } | TakerEffect::Ended { .. } => {
-                    if let Some(theirs) = theirs {
-                        self.to_holder.push_back(Message::Say(theirs, AttemptId(1), Word::Renew));
+                ConsumerEffect::Renew { .. } | ConsumerEffect::Ended { .. } => {
+                    if let Some(remote_id) = remote_id {
+                        self.to_producer.push_back(ConsumerMessage::Op(remote_id, AttemptId(1), LeaseOp::Renew));
                     }
                 }
-                TakerEffect::Settled { ticket, ready, spare, end } => {
-                    assert!(!self.flights.iter().any(|(flying, _)| *flying == ticket), "{ticket:?} is under way");
-                    assert!(end != End::Complete || ready.iter().map(|(at, _)| *at).eq(0..ready.len() as u32));
-                    for slot in ready.into_iter().map(|(_, slot)| slot).chain(spare) {
-                        assert!(self.room.remove(&slot), "room is given back once");
+                ConsumerEffect::Settled { lease_id, received, unused, outcome } => {
+                    assert!(!self.inflight.iter().any(|(id, _)| *id == lease_id), "{lease_id:?} settled with a transfer in flight");
+                    assert!(outcome != LeaseOutcome::Complete || received.iter().map(|(index, _)| *index).eq(0..received.len() as u32));
+                    for slot in received.into_iter().map(|(_, slot)| slot).chain(unused) {
+                        assert!(self.reserved.remove(&slot), "each block is released once");
                         self.free.push(slot);
                     }
                 }
@@ -122,187 +122,186 @@ impl World {
         }
     }
 
-    fn act(&mut self, deed: Deed) {
-        match deed {
-            Deed::Want { blocks, again } => self.want(blocks, again),
-            Deed::ToHolder { at, lose, twice } => {
-                if let Some(message) = take(&mut self.to_holder, at, lose, twice) {
-                    self.hear_holder(message);
+    fn apply(&mut self, action: Action) {
+        match action {
+            Action::OpenLease { blocks, retry } => self.open_lease(blocks, retry),
+            Action::DeliverToProducer { index, lose, duplicate } => {
+                if let Some(message) = take_message(&mut self.to_producer, index, lose, duplicate) {
+                    self.deliver_to_producer(message);
                 }
             }
-            Deed::ToTaker { at, lose, twice } => {
-                if let Some(answer) = take(&mut self.to_taker, at, lose, twice) {
-                    self.hear_taker(answer);
+            Action::DeliverToConsumer { index, lose, duplicate } => {
+                if let Some(message) = take_message(&mut self.to_consumer, index, lose, duplicate) {
+                    self.deliver_to_consumer(message);
                 }
             }
-            Deed::Pin { ticket, count } => self.pin(HolderTicket(ticket), count),
-            Deed::Fly => {
-                let holder = party("p", self.holder_life);
-                if let Some((ticket, _, pieces)) = self.taker.next(&holder) {
-                    assert!(pieces.iter().all(|piece| self.room.contains(&piece.to)), "written room is reserved");
-                    self.flights.push((ticket, pieces));
+            Action::Pin { lease_id, count } => self.pin(ProducerLeaseId(lease_id), count),
+            Action::StartTransfer => {
+                let producer = transfer_peer("p", self.producer_incarnation);
+                if let Some((lease_id, _, copies)) = self.consumer.next_transfer(&producer) {
+                    assert!(copies.iter().all(|copy| self.reserved.contains(&copy.destination)), "transfers write only to reserved blocks");
+                    self.inflight.push((lease_id, copies));
                 }
-                assert!(self.flights.len() <= 2 * self.holder_life as usize);
+                assert!(self.inflight.len() <= 2 * self.producer_incarnation as usize);
             }
-            Deed::Land { at, result } => self.land(at, result),
-            Deed::End { ticket } => {
-                let effects = self.taker.end(TakerTicket(ticket), End::Aborted);
-                self.took(effects, Some(HolderTicket(ticket)));
+            Action::FinishTransfer { index, result } => self.finish_transfer(index, result),
+            Action::Abort { lease_id } => {
+                let effects = self.consumer.close(ConsumerLeaseId(lease_id), LeaseOutcome::Aborted);
+                self.apply_consumer_effects(effects, Some(ProducerLeaseId(lease_id)));
             }
-            Deed::HolderDies => {
-                self.holder_life += 1;
+            Action::RestartProducer => {
+                self.producer_incarnation += 1;
                 self.pins.clear();
-                self.holder = Some(Holder::new(party("p", self.holder_life), LAYOUT.0, LAYOUT.1, limits()));
+                self.producer = Some(ProducerCore::new(transfer_peer("p", self.producer_incarnation), LAYOUT.0, LAYOUT.1, limits()));
             }
-            Deed::PeerGone => {
+            Action::Disconnect => {
                 // The link fails, which breaks the stream of every lease.
                 for id in 1..=u64::from(self.attempts.values().sum::<u32>()) {
-                    let effects = self.taker.end(TakerTicket(id), End::PeerGone);
-                    self.took(effects, None);
-                    let effects = self.holder.as_mut().map(|holder| holder.end(HolderTicket(id), End::PeerGone));
-                    self.held(effects.unwrap_or_default());
+                    let effects = self.consumer.close(ConsumerLeaseId(id), LeaseOutcome::PeerLost);
+                    self.apply_consumer_effects(effects, None);
+                    let effects = self.producer.as_mut().map(|producer| producer.close(ProducerLeaseId(id), LeaseOutcome::PeerLost));
+                    self.apply_producer_effects(effects.unwrap_or_default());
                 }
             }
-            Deed::Pass { ms: passed } => {
-                self.now += ms(passed);
+            Action::AdvanceTime { ms: elapsed } => {
+                self.now += ms(elapsed);
                 self.tick();
             }
         }
     }
 
-    fn want(&mut self, blocks: u32, again: bool) {
+    fn open_lease(&mut self, blocks: u32, retry: bool) {
         if self.free.len() < blocks as usize {
             return;
         }
-        if !again || self.next_request == 0 {
+        if !retry || self.next_request == 0 {
             self.next_request += 1;
         }
         let request = self.next_request;
         let attempt = self.attempts.entry(request).or_insert(0);
         *attempt += 1;
-        let room = self.free.split_off(self.free.len() - blocks as usize);
-        self.room.extend(room.iter().copied());
-        let holder = party("p", self.holder_life);
-        let wanted = Wanted {
-            holder: holder.clone(),
-            first: 0,
-            room,
+        let reserved = self.free.split_off(self.free.len() - blocks as usize);
+        self.reserved.extend(reserved.iter().copied());
+        let producer = transfer_peer("p", self.producer_incarnation);
+        let spec = ConsumerLeaseSpec {
+            producer: producer.clone(),
+            first_block: 0,
+            reserved,
             block_bytes: LAYOUT.1,
         };
-        let ticket = self.taker.want(self.now, wanted);
-        let ask = Asked { holder, attempt: AttemptId(*attempt), ..asked(request, 1, ticket.0) };
-        self.to_holder.push_back(Message::Ask(ask));
+        let lease_id = self.consumer.open(self.now, spec);
+        let open_request = LeaseRequest { producer, attempt: AttemptId(*attempt), ..lease_request(request, 1, lease_id.0) };
+        self.to_producer.push_back(ConsumerMessage::Open(open_request));
     }
 
-    fn hear_holder(&mut self, message: Message) {
-        let Some(holder) = self.holder.as_mut() else { return };
+    fn deliver_to_producer(&mut self, message: ConsumerMessage) {
+        let Some(producer) = self.producer.as_mut() else { return };
         match message {
-            Message::Ask(ask) => {
-                let theirs = ask.ticket;
-                match holder.open(self.now, ask) {
-                    Ok((ticket, effects)) => {
-                        self.to_taker.push_back(Answer::Accepted(theirs, ticket));
-                        self.held(effects);
+            ConsumerMessage::Open(open_request) => {
+                let remote_id = open_request.lease_id;
+                match producer.open(self.now, open_request) {
+                    Ok((lease_id, effects)) => {
+                        self.to_consumer.push_back(ProducerMessage::Accepted(remote_id, lease_id));
+                        self.apply_producer_effects(effects);
                     }
-                    Err(_) => self.to_taker.push_back(Answer::Over(theirs)),
+                    Err(_) => self.to_consumer.push_back(ProducerMessage::Closed(remote_id)),
                 }
             }
-            Message::Say(ticket, attempt, word) => {
-                if let Ok(effects) = holder.said(self.now, ticket, attempt, word) {
-                    self.held(effects);
+            ConsumerMessage::Op(lease_id, attempt, op) => {
+                if let Ok(effects) = producer.apply_op(self.now, lease_id, attempt, op) {
+                    self.apply_producer_effects(effects);
                 }
             }
         }
     }
 
-    fn hear_taker(&mut self, answer: Answer) {
-        match answer {
-            // A message about a ticket that is over says nothing new.
-            Answer::Accepted(ticket, theirs) => {
-                self.taker.accepted(self.now, ticket, theirs).ok();
+    fn deliver_to_consumer(&mut self, message: ProducerMessage) {
+        match message {
+            // Messages for closed leases are ignored.
+            ProducerMessage::Accepted(lease_id, remote_id) => {
+                self.consumer.on_accepted(self.now, lease_id, remote_id).ok();
             }
-            Answer::Granted(ticket, theirs, blocks) => {
-                self.taker.granted(self.now, ticket, theirs, &blocks).ok();
+            ProducerMessage::Granted(lease_id, remote_id, blocks) => {
+                self.consumer.on_granted(self.now, lease_id, remote_id, &blocks).ok();
             }
-            Answer::Over(ticket) => {
-                let effects = self.taker.end(ticket, End::PeerGone);
-                self.took(effects, None);
+            ProducerMessage::Closed(lease_id) => {
+                let effects = self.consumer.close(lease_id, LeaseOutcome::PeerLost);
+                self.apply_consumer_effects(effects, None);
             }
         }
     }
 
-    fn pin(&mut self, ticket: HolderTicket, count: u32) {
-        let Some(holder) = self.holder.as_mut() else { return };
-        let pins = self.pins.entry(ticket).or_default();
+    fn pin(&mut self, lease_id: ProducerLeaseId, count: u32) {
+        let Some(producer) = self.producer.as_mut() else { return };
+        let pins = self.pins.entry(lease_id).or_default();
         let from = *pins as u32;
         *pins += count as usize;
-        let slots: Vec<BlockSlot> = (from..from + count).map(|at| BlockSlot(1_000 + at)).collect();
-        let effects = holder.pinned(ticket, &slots);
+        let slots: Vec<BlockSlot> = (from..from + count).map(|index| BlockSlot(1_000 + index)).collect();
+        let effects = producer.add_pins(lease_id, &slots);
         if effects.is_empty() {
-            self.to_taker.push_back(Answer::Granted(TakerTicket(ticket.0), ticket, granted(from..from + count)));
+            self.to_consumer.push_back(ProducerMessage::Granted(ConsumerLeaseId(lease_id.0), lease_id, granted_blocks(from..from + count)));
         }
-        self.held(effects);
+        self.apply_producer_effects(effects);
     }
 
-    fn land(&mut self, at: usize, result: u8) {
-        if self.flights.is_empty() {
+    fn finish_transfer(&mut self, index: usize, result: u8) {
+        if self.inflight.is_empty() {
             return;
         }
-        let (ticket, pieces) = self.flights.remove(at % self.flights.len());
+        let (lease_id, copies) = self.inflight.remove(index % self.inflight.len());
         let result = match result {
-            0 => Err(End::Corrupt),
-            1 => Err(End::Broken),
+            0 => Err(LeaseOutcome::Corrupt),
+            1 => Err(LeaseOutcome::Failed),
             _ => Ok(()),
         };
-        let effects = self.taker.landed(self.now, ticket, &pieces, result);
-        self.took(effects, None);
-        if self.taker.progress(ticket).is_some_and(|(_, all)| all) {
-            let effects = self.taker.end(ticket, End::Complete);
-            self.took(effects, None);
+        let effects = self.consumer.on_transfer_finished(self.now, lease_id, &copies, result);
+        self.apply_consumer_effects(effects, None);
+        if self.consumer.progress(lease_id).is_some_and(|(_, all)| all) {
+            let effects = self.consumer.close(lease_id, LeaseOutcome::Complete);
+            self.apply_consumer_effects(effects, None);
         }
     }
 
     fn tick(&mut self) {
-        let effects = self.taker.tick(self.now);
-        self.took(effects, None);
-        let effects = self.holder.as_mut().map(|holder| holder.tick(self.now)).unwrap_or_default();
-        self.held(effects);
+        let effects = self.consumer.tick(self.now);
+        self.apply_consumer_effects(effects, None);
+        let effects = self.producer.as_mut().map(|producer| producer.tick(self.now)).unwrap_or_default();
+        self.apply_producer_effects(effects);
     }
 }
 
-/// Takes a message out of the network, in any order; or loses it, or leaves a copy.
-fn take<T: Clone>(queue: &mut VecDeque<T>, at: usize, lose: bool, twice: bool) -> Option<T> {
+/// Dequeues an arbitrary message, optionally dropping or duplicating it.
+fn take_message<T: Clone>(queue: &mut VecDeque<T>, index: usize, lose: bool, duplicate: bool) -> Option<T> {
     if queue.is_empty() {
         return None;
     }
-    let at = at % queue.len();
-    let message = queue.remove(at)?;
-    if twice {
+    let index = index % queue.len();
+    let message = queue.remove(index)?;
+    if duplicate {
         queue.push_back(message.clone());
     }
     (!lose).then_some(message)
 }
 
 proptest! {
-    /// Whatever is lost, repeated or late and whoever dies: one lease later both pools and all tickets are at their start.
     #[test]
-    fn everything_comes_back_within_the_lease(deeds in deeds()) {
-        let mut world = World::new();
-        for deed in deeds {
-            world.act(deed);
-            let pins: usize = world.pins.values().sum();
-            prop_assert_eq!(world.holder.as_ref().map_or(0, Holder::pins), pins);
-            prop_assert_eq!(world.taker.room(), world.room.len());
-            prop_assert_eq!(world.free.len() + world.room.len(), 64);
+    fn all_blocks_are_released_within_one_ttl(actions in actions()) {
+        let mut sim = Simulation::new();
+        for action in actions {
+            sim.apply(action);
+            let pins: usize = sim.pins.values().sum();
+            prop_assert_eq!(sim.producer.as_ref().map_or(0, ProducerCore::num_pinned_blocks), pins);
+            prop_assert_eq!(sim.consumer.num_reserved_blocks(), sim.reserved.len());
+            prop_assert_eq!(sim.free.len() + sim.reserved.len(), 64);
         }
-        world.now += limits().lease;
-        world.tick();
-        // A transport's own deadline brings back what is under way.
-        while !world.flights.is_empty() {
-            world.land(0, 1);
+        sim.now += limits().ttl;
+        sim.tick();
+        // In-flight transfers fail at the transport's deadline.
+        while !sim.inflight.is_empty() {
+            sim.finish_transfer(0, 1);
         }
-        prop_assert_eq!(world.holder.as_ref().map_or((0, 0), |h| (h.open_tickets(), h.pins())), (0, 0));
-        prop_assert_eq!((world.taker.open_tickets(), world.taker.room(), world.free.len()), (0, 0, 64));
-        prop_assert_eq!(world.pins.values().sum::<usize>(), 0);
+        prop_assert_eq!(sim.producer.as_ref().map_or((0, 0), |h| (h.num_leases(), h.num_pinned_blocks())), (0, 0));
+        prop_assert_eq!((sim.consumer.num_leases(), sim.consumer.num_reserved_blocks(), sim.free.len()), (0, 0, 64));
+        prop_assert_eq!(sim.pins.values().sum::<usize>(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Tickets on both sides, event by event.
+//! Tests of the producer and consumer lease state machines.
 
 use starling_ids::AttemptId;
 use starling_ids::Incarnation;
@@ -6,15 +6,15 @@ use starling_ids::NodeId;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
 
-use super::producer::Asked;
-use super::producer::Holder;
-use super::producer::HolderEffect;
-use super::producer::Refusal;
-use super::producer::Word;
-use super::consumer::Piece;
-use super::consumer::Taker;
-use super::consumer::TakerEffect;
-use super::consumer::Wanted;
+use super::producer::LeaseRequest;
+use super::producer::ProducerCore;
+use super::producer::ProducerEffect;
+use super::producer::LeaseRejection;
+use super::producer::LeaseOp;
+use super::consumer::BlockCopy;
+use super::consumer::ConsumerCore;
+use super::consumer::ConsumerEffect;
+use super::consumer::ConsumerLeaseSpec;
 use super::*;
 
 mod layouts;
@@ -22,151 +22,151 @@ mod lossy_network;
 
 const LAYOUT: (u64, u64) = (7, 100);
 
-fn party(name: &str, life: u64) -> Party {
+fn transfer_peer(name: &str, incarnation: u64) -> TransferPeer {
     let worker = WorkerId { node: NodeId::new(name).expect("name"), index: 0 };
-    Party { worker, incarnation: Incarnation(life) }
+    TransferPeer { worker, incarnation: Incarnation(incarnation) }
 }
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-fn limits() -> Limits {
-    Limits { lease: ms(500), tickets: 8, tickets_per_peer: 4, flights_per_peer: 2, quantum: 300 }
+fn limits() -> LeaseLimits {
+    LeaseLimits { ttl: ms(500), max_leases: 8, max_leases_per_peer: 4, max_inflight_per_peer: 2, quantum: 300 }
 }
 
-fn asked(request: u128, attempt: u32, ticket: u64) -> Asked {
-    Asked {
-        taker: party("d", 1),
-        ticket: TakerTicket(ticket),
-        holder: party("p", 1),
+fn lease_request(request: u128, attempt: u32, lease_id: u64) -> LeaseRequest {
+    LeaseRequest {
+        consumer: transfer_peer("d", 1),
+        lease_id: ConsumerLeaseId(lease_id),
+        producer: transfer_peer("p", 1),
         request: RequestId(request),
         attempt: AttemptId(attempt),
-        layout: LAYOUT.0,
+        layout_digest: LAYOUT.0,
         block_bytes: LAYOUT.1,
         choice: 0,
-        shape: None,
-        numbers: 0,
+        kv_layout: None,
+        numerics_digest: 0,
     }
 }
 
-fn wanted(blocks: u32) -> Wanted {
-    Wanted {
-        holder: party("p", 1),
-        first: 0,
-        room: (0..blocks).map(BlockSlot).collect(),
+fn lease_spec(blocks: u32) -> ConsumerLeaseSpec {
+    ConsumerLeaseSpec {
+        producer: transfer_peer("p", 1),
+        first_block: 0,
+        reserved: (0..blocks).map(BlockSlot).collect(),
         block_bytes: LAYOUT.1,
     }
 }
 
-fn granted(indices: std::ops::Range<u32>) -> Vec<Granted> {
-    indices.map(|index| Granted { index, slot: BlockSlot(100 + index), checksum: 0, wave: 0 }).collect()
+fn granted_blocks(indices: std::ops::Range<u32>) -> Vec<GrantedBlock> {
+    indices.map(|index| GrantedBlock { index, slot: BlockSlot(100 + index), checksum: 0, grant_index: 0 }).collect()
 }
 
-fn released(effects: &[HolderEffect]) -> usize {
-    let count = |effect: &HolderEffect| match effect {
-        HolderEffect::Release { slots, .. } => slots.len(),
-        HolderEffect::Ended { .. } => 0,
+fn count_released(effects: &[ProducerEffect]) -> usize {
+    let count = |effect: &ProducerEffect| match effect {
+        ProducerEffect::Release { slots, .. } => slots.len(),
+        ProducerEffect::Ended { .. } => 0,
     };
     effects.iter().map(count).sum()
 }
 
 #[test]
-fn xfr_03_a_lease_that_ran_out_is_expired_and_an_old_attempt_is_refused_by_its_id() {
-    let mut holder = Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits());
-    let (first, _) = holder.open(ms(0), asked(1, 1, 1)).expect("open");
-    holder.pinned(first, &[BlockSlot(3), BlockSlot(4)]);
-    let (second, effects) = holder.open(ms(10), asked(1, 2, 2)).expect("a later attempt");
-    assert_eq!(released(&effects), 2, "{effects:?}");
-    // The end of the first attempt comes late: by either id it changes nothing of the second.
-    assert_eq!(holder.said(ms(20), first, AttemptId(1), Word::Complete), Err(NotOpen));
-    assert_eq!(holder.said(ms(20), second, AttemptId(1), Word::Complete), Err(NotOpen));
-    assert_eq!(holder.open(ms(20), asked(1, 1, 3)), Err(Refusal::OldAttempt { newest: AttemptId(2) }));
-    assert_eq!(holder.open_tickets(), 1);
-    // A transfer of 2 s under a lease of 500 ms that nobody renews.
-    let mut taker = Taker::new(limits());
-    let ticket = taker.want(ms(0), wanted(2));
-    taker.accepted(ms(0), ticket, second).expect("open");
-    taker.granted(ms(10), ticket, second, &granted(0..2)).expect("granted");
-    let (_, _, pieces) = taker.next(&party("p", 1)).expect("a transfer");
-    let effects = taker.tick(ms(600));
-    assert_eq!(effects, [TakerEffect::Ended { ticket, end: End::Expired }], "its room waits for the transport");
-    let effects = taker.landed(ms(2_000), ticket, &pieces, Ok(()));
-    let [TakerEffect::Settled { end: End::Expired, ready, spare, .. }] = &effects[..] else { panic!("{effects:?}") };
-    assert!(ready.is_empty() && spare.len() == 2, "what came late is not used");
-    assert_eq!(released(&holder.tick(ms(600))) + holder.pins() + holder.open_tickets(), 0);
+fn lease_expires_and_stale_attempt_is_rejected() {
+    let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
+    let (first, _) = producer.open(ms(0), lease_request(1, 1, 1)).expect("open");
+    producer.add_pins(first, &[BlockSlot(3), BlockSlot(4)]);
+    let (second, effects) = producer.open(ms(10), lease_request(1, 2, 2)).expect("a later attempt");
+    assert_eq!(count_released(&effects), 2, "{effects:?}");
+    // A late completion from the first attempt does not affect the second, under either lease ID.
+    assert_eq!(producer.apply_op(ms(20), first, AttemptId(1), LeaseOp::Complete), Err(LeaseClosed));
+    assert_eq!(producer.apply_op(ms(20), second, AttemptId(1), LeaseOp::Complete), Err(LeaseClosed));
+    assert_eq!(producer.open(ms(20), lease_request(1, 1, 3)), Err(LeaseRejection::StaleAttempt { newest: AttemptId(2) }));
+    assert_eq!(producer.num_leases(), 1);
+    // A 2 s transfer under a 500 ms lease that is never renewed.
+    let mut consumer = ConsumerCore::new(limits());
+    let lease_id = consumer.open(ms(0), lease_spec(2));
+    consumer.on_accepted(ms(0), lease_id, second).expect("open");
+    consumer.on_granted(ms(10), lease_id, second, &granted_blocks(0..2)).expect("granted");
+    let (_, _, copies) = consumer.next_transfer(&transfer_peer("p", 1)).expect("a transfer");
+    let effects = consumer.tick(ms(600));
+    assert_eq!(effects, [ConsumerEffect::Ended { lease_id, outcome: LeaseOutcome::Expired }], "blocks stay reserved while the transfer is in flight");
+    let effects = consumer.on_transfer_finished(ms(2_000), lease_id, &copies, Ok(()));
+    let [ConsumerEffect::Settled { outcome: LeaseOutcome::Expired, received, unused, .. }] = &effects[..] else { panic!("{effects:?}") };
+    assert!(received.is_empty() && unused.len() == 2, "late blocks are discarded");
+    assert_eq!(count_released(&producer.tick(ms(600))) + producer.num_pinned_blocks() + producer.num_leases(), 0);
 }
 
 #[test]
-fn xfr_05_a_taker_that_pauses_is_told_and_renewals_extend_the_lease() {
-    let mut holder = Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits());
-    let (ticket, _) = holder.open(ms(0), asked(1, 1, 1)).expect("open");
-    holder.pinned(ticket, &[BlockSlot(1)]);
-    for at in 1..20 {
-        let renewed = holder.said(ms(at * 300), ticket, AttemptId(1), Word::Renew);
-        assert_eq!(renewed, Ok(Vec::new()), "at {}", at * 300);
-        assert_eq!(holder.tick(ms(at * 300 + 200)), Vec::new());
+fn renewals_extend_lease_until_consumer_pauses() {
+    let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
+    let (lease_id, _) = producer.open(ms(0), lease_request(1, 1, 1)).expect("open");
+    producer.add_pins(lease_id, &[BlockSlot(1)]);
+    for index in 1..20 {
+        let renewed = producer.apply_op(ms(index * 300), lease_id, AttemptId(1), LeaseOp::Renew);
+        assert_eq!(renewed, Ok(Vec::new()), "at {}", index * 300);
+        assert_eq!(producer.tick(ms(index * 300 + 200)), Vec::new());
     }
-    // A pause of two leases.
-    let effects = holder.tick(ms(19 * 300 + 1_000));
-    assert!(matches!(effects[0], HolderEffect::Ended { taker: TakerTicket(1), end: End::Expired, .. }), "{effects:?}");
-    assert_eq!(released(&effects), 1);
-    assert_eq!(holder.said(ms(7_000), ticket, AttemptId(1), Word::Renew), Err(NotOpen), "it hears that it is over");
+    // Pause for twice the TTL.
+    let effects = producer.tick(ms(19 * 300 + 1_000));
+    assert!(matches!(effects[0], ProducerEffect::Ended { consumer_id: ConsumerLeaseId(1), outcome: LeaseOutcome::Expired, .. }), "{effects:?}");
+    assert_eq!(count_released(&effects), 1);
+    assert_eq!(producer.apply_op(ms(7_000), lease_id, AttemptId(1), LeaseOp::Renew), Err(LeaseClosed), "an expired lease cannot be renewed");
 }
 
 #[test]
-fn xfr_06_room_of_a_given_up_pull_is_back_within_the_lease_whatever_the_other_side_does() {
-    let mut taker = Taker::new(limits());
+fn abandoned_pull_releases_blocks_within_ttl() {
+    let mut consumer = ConsumerCore::new(limits());
     for round in 0..100u64 {
-        let at = ms(round * 1_000);
-        let ticket = taker.want(at, wanted(4));
+        let now = ms(round * 1_000);
+        let lease_id = consumer.open(now, lease_spec(4));
         if round % 3 > 0 {
-            taker.accepted(at, ticket, HolderTicket(round)).expect("open");
+            consumer.on_accepted(now, lease_id, ProducerLeaseId(round)).expect("open");
         }
         if round % 3 > 1 {
-            taker.granted(at, ticket, HolderTicket(round), &granted(0..4)).expect("granted");
+            consumer.on_granted(now, lease_id, ProducerLeaseId(round), &granted_blocks(0..4)).expect("granted");
         }
-        // Given up, or the other side dies without a word.
-        let effects = if round % 2 == 0 { taker.end(ticket, End::Aborted) } else { taker.tick(at + ms(500)) };
-        assert!(matches!(effects.last(), Some(TakerEffect::Settled { spare, .. }) if spare.len() == 4), "{effects:?}");
-        assert_eq!((taker.open_tickets(), taker.room()), (0, 0));
+        // Either the consumer aborts or the producer stops responding.
+        let effects = if round % 2 == 0 { consumer.close(lease_id, LeaseOutcome::Aborted) } else { consumer.tick(now + ms(500)) };
+        assert!(matches!(effects.last(), Some(ConsumerEffect::Settled { unused, .. }) if unused.len() == 4), "{effects:?}");
+        assert_eq!((consumer.num_leases(), consumer.num_reserved_blocks()), (0, 0));
     }
 }
 
 #[test]
-fn xfr_08_each_side_names_a_ticket_by_its_own_id() {
-    // The ids differ on purpose; handing one where the other is meant does not compile.
-    let mut holder = Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits());
-    let (first, _) = holder.open(ms(0), asked(1, 1, 70)).expect("open");
-    let (second, _) = holder.open(ms(0), asked(2, 1, 71)).expect("open");
-    holder.pinned(second, &[BlockSlot(9)]);
-    let effects = holder.said(ms(1), second, AttemptId(1), Word::Complete).expect("open");
-    let ended = HolderEffect::Ended { ticket: second, taker: TakerTicket(71), end: End::Complete };
+fn each_side_uses_its_own_lease_id() {
+    // The two sides deliberately use different ID values.
+    let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
+    let (first, _) = producer.open(ms(0), lease_request(1, 1, 70)).expect("open");
+    let (second, _) = producer.open(ms(0), lease_request(2, 1, 71)).expect("open");
+    producer.add_pins(second, &[BlockSlot(9)]);
+    let effects = producer.apply_op(ms(1), second, AttemptId(1), LeaseOp::Complete).expect("open");
+    let ended = ProducerEffect::Ended { lease_id: second, consumer_id: ConsumerLeaseId(71), outcome: LeaseOutcome::Complete };
     assert_eq!(effects[0], ended);
-    assert_eq!(released(&effects), 1);
-    assert_eq!((holder.open_tickets(), holder.pins()), (1, 0));
+    assert_eq!(count_released(&effects), 1);
+    assert_eq!((producer.num_leases(), producer.num_pinned_blocks()), (1, 0));
     assert!(first != second);
 }
 
 #[test]
-fn tickets_and_transfers_of_one_peer_are_bounded_and_take_turns() {
-    let mut holder = Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits());
+fn leases_and_transfers_are_limited_per_peer_and_fair() {
+    let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
     for request in 0..4 {
-        holder.open(ms(0), asked(request, 1, 1)).expect("open");
+        producer.open(ms(0), lease_request(request, 1, 1)).expect("open");
     }
-    assert_eq!(holder.open(ms(0), asked(9, 1, 1)), Err(Refusal::Busy { limit: 4 }));
-    let mut taker = Taker::new(limits());
-    let (long, short) = (taker.want(ms(0), wanted(20)), taker.want(ms(0), wanted(2)));
-    for (ticket, blocks) in [(long, 0..20), (short, 0..2)] {
-        taker.accepted(ms(0), ticket, HolderTicket(ticket.0)).expect("open");
-        taker.granted(ms(0), ticket, HolderTicket(ticket.0), &granted(blocks)).expect("granted");
+    assert_eq!(producer.open(ms(0), lease_request(9, 1, 1)), Err(LeaseRejection::TooManyLeases { limit: 4 }));
+    let mut consumer = ConsumerCore::new(limits());
+    let (long, short) = (consumer.open(ms(0), lease_spec(20)), consumer.open(ms(0), lease_spec(2)));
+    for (lease_id, blocks) in [(long, 0..20), (short, 0..2)] {
+        consumer.on_accepted(ms(0), lease_id, ProducerLeaseId(lease_id.0)).expect("open");
+        consumer.on_granted(ms(0), lease_id, ProducerLeaseId(lease_id.0), &granted_blocks(blocks)).expect("granted");
     }
-    let peer = party("p", 1);
-    let (first, _, pieces) = taker.next(&peer).expect("a transfer");
-    assert_eq!((first, pieces.len()), (long, 3));
-    let (second, _, _) = taker.next(&peer).expect("another one");
+    let peer = transfer_peer("p", 1);
+    let (first, _, copies) = consumer.next_transfer(&peer).expect("a transfer");
+    assert_eq!((first, copies.len()), (long, 3));
+    let (second, _, _) = consumer.next_transfer(&peer).expect("a second transfer");
     assert_eq!(second, short);
-    assert_eq!(taker.next(&peer), None, "two are under way");
-    taker.landed(ms(1), long, &pieces, Ok(()));
-    assert!(taker.next(&peer).is_some());
+    assert_eq!(consumer.next_transfer(&peer), None, "two transfers are already in flight");
+    consumer.on_transfer_finished(ms(1), long, &copies, Ok(()));
+    assert!(consumer.next_transfer(&peer).is_some());
 }

@@ -1,15 +1,19 @@
-//! How many greedy answers of the embedded engine are those of the reference, and how close a call the others are.
+//! Compares the embedded engine's greedy outputs with a reference and reports the logit gap at each
+//! divergence.
 //!
-//! `microbench accuracy [--model FILE] [--threads N] [--activations int8|int16] [--golden FILE]`
-//! The reference is `greedy.jsonl`, which `reference.py` made. End tokens are never chosen, as there.
+//! ```text
+//! microbench accuracy [--model FILE] [--threads N] [--activations int8|int16] [--golden FILE]
+//! ```
+//!
+//! `reference.py` generates the reference, `greedy.jsonl`. Both sides suppress EOS tokens.
 
 use starling_backend_cpu::CpuOptions;
 use std::error::Error;
 use std::path::PathBuf;
 
 use serde::Deserialize;
-use starling_bench::activations;
-use starling_bench::argument;
+use starling_bench::parse_activations;
+use starling_bench::parse_flag;
 use starling_bench::model_path;
 use starling_engine::Engine;
 use starling_backend_cpu::KernelChoice;
@@ -21,35 +25,34 @@ use starling_backend_cpu::EmbeddedModel;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 
-/// One answer of the reference.
 #[derive(Debug, Deserialize)]
-struct Golden {
+struct GoldenCase {
     name: String,
     prompt: Vec<u32>,
     tokens: Vec<u32>,
-    /// How far each token was ahead of the second best, in logits.
+    /// Gap between the top two logits at each position.
     gaps: Vec<f32>,
 }
 
-/// The answer of `engine` to `case`, as many tokens as the reference's.
-fn answer(engine: &mut dyn Engine, id: u64, case: &Golden) -> Result<Vec<u32>, Box<dyn Error>> {
+/// Generates as many tokens as the reference output has.
+fn generate(engine: &mut dyn Engine, id: u64, case: &GoldenCase) -> Result<Vec<u32>, Box<dyn Error>> {
     let card = engine.capabilities().card.clone();
-    let ends = card.eos_ids.iter().map(|id| (*id, f32::NEG_INFINITY)).collect();
+    let eos_bias = card.eos_ids.iter().map(|id| (*id, f32::NEG_INFINITY)).collect();
     engine.submit(SequenceRequest {
         id: SequenceId(id),
         prompt: case.prompt.as_slice().into(),
-        answered: 0,
+        resumed_tokens: 0,
         hash_seed: card.hash_seed,
-        sampling: SamplingParams { logit_bias: ends, ..SamplingParams::greedy() },
+        sampling: SamplingParams { logit_bias: eos_bias, ..SamplingParams::greedy() },
         stop: StopParams {
-            tokens_max: u32::try_from(case.tokens.len())?,
-            tokens_min: 0,
+            max_tokens: u32::try_from(case.tokens.len())?,
+            min_tokens: 0,
             token_ids: Vec::new(),
             ignore_eos: true,
         },
         logprobs: None,
         priority: 0,
-        guide: None,
+        structured_output: None,
     })?;
     let mut tokens = Vec::new();
     loop {
@@ -63,30 +66,30 @@ fn answer(engine: &mut dyn Engine, id: u64, case: &Golden) -> Result<Vec<u32>, B
 
 pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let fallback = PathBuf::from("actors/backends/cpu/src/testdata/greedy.jsonl");
-    let golden = std::fs::read_to_string(argument(arguments, "--golden", fallback)?)?;
-    let golden = golden.lines().map(serde_json::from_str).collect::<Result<Vec<Golden>, _>>()?;
+    let golden = std::fs::read_to_string(parse_flag(arguments, "--golden", fallback)?)?;
+    let golden = golden.lines().map(serde_json::from_str).collect::<Result<Vec<GoldenCase>, _>>()?;
     let options = ModelOptions {
-        path: Some(argument(arguments, "--model", model_path())?),
+        path: Some(parse_flag(arguments, "--model", model_path())?),
         served_name: None,
         kv_bytes: 128 << 20,
-        sequences_max: 1,
-        waiting_max: 1,
-        batch_tokens_max: 512,
+        max_num_seqs: 1,
+        max_waiting: 1,
+        max_num_batched_tokens: 512,
         identity: Default::default(),
     };
-    let cpu = CpuOptions { threads: argument(arguments, "--threads", 0)?, kernel: KernelChoice::Auto, activations: activations(arguments)? };
+    let cpu = CpuOptions { threads: parse_flag(arguments, "--threads", 0)?, kernel: KernelChoice::Auto, activations: parse_activations(arguments)? };
     let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
-    let mut engine = model.engine();
-    let mut equal = 0;
+    let mut engine = model.create_engine();
+    let mut matches = 0;
     for (id, case) in (0u64..).zip(&golden) {
-        let tokens = answer(&mut *engine, id, case)?;
-        match tokens.iter().zip(&case.tokens).position(|(ours, theirs)| ours != theirs) {
-            None => equal += 1,
-            Some(at) => println!("{}: parts at token {at}, where the reference's gap is {}", case.name, case.gaps[at]),
+        let tokens = generate(&mut *engine, id, case)?;
+        match tokens.iter().zip(&case.tokens).position(|(actual, expected)| actual != expected) {
+            None => matches += 1,
+            Some(position) => println!("{}: diverges at token {position}, reference logit gap {}", case.name, case.gaps[position]),
         }
     }
     println!(
-        "{:?}, {}: {equal} of {} answers equal the reference's",
+        "{:?}, {}: {matches} of {} outputs match the reference",
         cpu.activations,
         model.kernels(),
         golden.len()

@@ -16,9 +16,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         Some("engine") => engine_throughput::run(&arguments[1..]),
         Some("accuracy") => greedy_accuracy::run(&arguments[1..]),
         Some("selection") => Ok(worker_selection::run(&arguments[1..])?),
-        Some("links") => links::drive(&arguments[1..]).map_err(|error| error as _),
+        Some("links") => links::run(&arguments[1..]).map_err(|error| error as _),
         // A child process of the links benchmark.
-        Some("side") => links::side(&arguments).map_err(|error| error as _),
+        Some("side") => links::run_child(&arguments).map_err(|error| error as _),
         _ => Err("usage: microbench engine|accuracy|selection|links [FLAGS]".into()),
     }
 }

@@ -1,8 +1,11 @@
-//! Times the default worker selection of `dynamo-kv-router` 1.6.1 for 32, 1,024 and 10,000 workers; one line of JSON each.
+//! Measures the default worker selector of `dynamo-kv-router` 1.6.1 and prints one JSON line per
+//! worker count.
 //!
-//! `selection [--workers 32,1024,10000] [--samples 3000]`. The same sizes and loads as in its own bench `worker_selection`:
-//! a prompt of 2,048 tokens, blocks of 16, and for worker n: (n mod 32) x 64 tokens cached, 16 n tokens of prompts waiting,
-//! n mod 127 blocks and n mod 17 requests active.
+//! `selection [--workers 32,1024,10000] [--samples 3000]`
+//!
+//! Uses the fixture of Dynamo's `worker_selection` benchmark: a 2,048-token prompt and a block size
+//! of 16. Worker `n` has `n % 32 * 64` cached tokens, `16 * n` prefill tokens, `n % 127` active
+//! blocks and `n % 17` active requests.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -82,19 +85,19 @@ fn request(workers: u64) -> SchedulingRequest {
 }
 
 fn measure(workers: usize, samples: usize) {
-    let known: HashMap<u64, Worker> = (0..workers as u64).map(|n| (n, Worker::default())).collect();
+    let configs: HashMap<u64, Worker> = (0..workers as u64).map(|n| (n, Worker::default())).collect();
     let request = request(workers as u64);
     let selector = DefaultWorkerSelector::new(Some(KvRouterConfig::default()), "prefill");
-    let group = (2_000 / workers).clamp(1, 64) as u64;
+    let batch_size = (2_000 / workers).clamp(1, 64) as u64;
     let mut times: Vec<u64> = (0..samples)
         .map(|_| {
-            let began = Instant::now();
-            for _ in 0..group {
+            let start = Instant::now();
+            for _ in 0..batch_size {
                 let input =
-                    WorkerSelectionInput::configured(black_box(&known), black_box(&request), request.eligibility(), 16);
-                black_box(selector.select_worker(input).expect("somebody"));
+                    WorkerSelectionInput::configured(black_box(&configs), black_box(&request), request.eligibility(), 16);
+                black_box(selector.select_worker(input).expect("no worker selected"));
             }
-            began.elapsed().as_nanos() as u64 / group
+            start.elapsed().as_nanos() as u64 / batch_size
         })
         .collect();
     times.sort_unstable();
@@ -104,9 +107,9 @@ fn measure(workers: usize, samples: usize) {
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let text = |name: &str| arguments.iter().position(|word| word == name).and_then(|at| arguments.get(at + 1));
-    let samples = text("--samples").map_or(3_000, |word| word.parse().expect("a number"));
-    for workers in text("--workers").map_or("32,1024,10000", String::as_str).split(',') {
+    let flag = |name: &str| arguments.iter().position(|arg| arg == name).and_then(|index| arguments.get(index + 1));
+    let samples = flag("--samples").map_or(3_000, |arg| arg.parse().expect("a number"));
+    for workers in flag("--workers").map_or("32,1024,10000", String::as_str).split(',') {
         measure(workers.parse().expect("a number"), samples);
     }
 }

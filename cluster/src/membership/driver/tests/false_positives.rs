@@ -1,4 +1,4 @@
-//! Who is called down while it lives: by a node that was cut off, or by word of mouth alone.
+//! Tests that partitioned nodes and unconfirmed reports do not get healthy members declared down.
 
 use foca::Header;
 use foca::Message;
@@ -6,70 +6,70 @@ use foca::Message;
 use super::simulator::*;
 use super::*;
 
-/// Whether each of `others` lists each other one of them.
+/// Checks that the given nodes all list each other. The error is the first `(observer, missing)`
+/// pair.
 fn all_listed(sim: &Sim, others: &[usize]) -> Result<(), (usize, usize)> {
-    for one in others {
-        for other in others.iter().filter(|other| *other != one) {
-            knows(&sim.nodes[*one], &format!("n{other}")).ok_or((*one, *other))?;
+    for observer in others {
+        for other in others.iter().filter(|other| *other != observer) {
+            listed_incarnation(&sim.nodes[*observer], &format!("n{other}")).ok_or((*observer, *other))?;
         }
     }
     Ok(())
 }
 
-/// When a cut is mended the node hears one answer first, and has waited for all the others for long.
+/// After a partition heals, the first ack arrives while all other liveness checks are overdue.
 #[test]
-fn a_node_whose_cut_is_mended_accuses_nobody() {
+fn healed_partition_causes_no_false_positives() {
     for seed in 100..103 {
-        for mute in [true, false] {
+        for outbound in [true, false] {
             let mut sim = Sim::joined(seed, 0.0, 10);
-            let cut = if mute { &mut sim.mute } else { &mut sim.deaf };
-            cut.insert(address(9));
+            let blocked = if outbound { &mut sim.outbound_blocked } else { &mut sim.inbound_blocked };
+            blocked.insert(address(9));
             let others: Vec<usize> = (0..9).collect();
             sim.run(15 * SECOND + Duration::from_millis(37 * (seed - 100)));
-            sim.mute.clear();
-            sim.deaf.clear();
+            sim.outbound_blocked.clear();
+            sim.inbound_blocked.clear();
             for step in 0..120 {
                 sim.run(SECOND / 40);
-                assert_eq!(all_listed(&sim, &others), Ok(()), "seed {seed}, mute {mute}, step {step}");
+                assert_eq!(all_listed(&sim, &others), Ok(()), "seed {seed}, mute {outbound}, step {step}");
             }
-            sim.until(10 * SECOND, "healed", Sim::agreed);
-            assert!(others.iter().all(|one| sim.nodes[*one].driver.identity().generation == 0), "seed {seed}");
+            sim.run_until(10 * SECOND, "healed", Sim::is_converged);
+            assert!(others.iter().all(|observer| sim.nodes[*observer].driver.identity().generation == 0), "seed {seed}");
         }
     }
 }
 
 #[test]
-fn the_word_of_one_that_another_is_down_is_checked_with_that_one() {
+fn down_report_is_confirmed_with_the_member() {
     for seed in 110..114 {
         let mut sim = Sim::joined(seed, 0.05, 10);
-        let [teller, told, accused] = [1, 2, 5].map(|node: usize| sim.nodes[node].driver.identity().clone());
-        let header = Header { src: teller.clone(), src_incarnation: 0, dst: told.clone(), message: Message::Gossip };
-        let packet = message::packet(&header, Some(&Member::down(accused))).expect("encodes");
-        sim.deliver(teller.address(), told.address(), message::swim(&packet));
+        let [sender, receiver, reported] = [1, 2, 5].map(|node: usize| sim.nodes[node].driver.identity().clone());
+        let header = Header { src: sender.clone(), src_incarnation: 0, dst: receiver.clone(), message: Message::Gossip };
+        let packet = message::build_packet(&header, Some(&Member::down(reported))).expect("encodes");
+        sim.deliver(sender.address(), receiver.address(), message::encode_swim(&packet));
         let all: Vec<usize> = (0..10).collect();
         for step in 0..100 {
             sim.run(SECOND / 40);
             assert_eq!(all_listed(&sim, &all), Ok(()), "seed {seed}, step {step}");
         }
-        assert_eq!(sim.nodes[5].driver.identity().generation, 1, "seed {seed}: it was told, and came back");
-        assert!(sim.agreed());
+        assert_eq!(sim.nodes[5].driver.identity().generation, 1, "seed {seed}: the reported member must rejoin");
+        assert!(sim.is_converged());
     }
 }
 
-/// Who comes back from the dead keeps what it found out about others to itself.
 #[test]
-fn who_was_down_forgets_whom_it_held_for_down() {
-    let mut driver = Driver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
-    let life = |node: usize| Identity::new(name(&format!("n{node}")), address(node), Incarnation(1));
-    driver.import((1..4).map(|node| Member::alive(life(node))).collect(), SECOND);
-    driver.learn(vec![Member::down(life(1))], member_updates::PassOn::Yes);
-    assert!(driver.export().iter().any(|member| *member == Member::down(life(1))));
-    let own = driver.identity().clone();
-    driver.learn(vec![Member::down(own)], member_updates::PassOn::Yes);
-    driver.settle();
+fn rejoin_discards_failure_reports() {
+    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
+    let identity = |node: usize| Identity::new(name(&format!("n{node}")), address(node), Incarnation(1));
+    driver.import((1..4).map(|node| Member::alive(identity(node))).collect(), SECOND);
+    driver.apply_updates(vec![Member::down(identity(1))], member_updates::Rebroadcast::Yes);
+    assert!(driver.export().iter().any(|member| *member == Member::down(identity(1))));
+    let local = driver.identity().clone();
+    driver.apply_updates(vec![Member::down(local)], member_updates::Rebroadcast::Yes);
+    driver.flush_outbox();
     assert_eq!(driver.identity().generation, 1);
     assert!(!driver.export().iter().any(|member| member.state() == State::Down));
-    driver.believe(&[Member::alive(life(1))]);
-    driver.learn(vec![Member::alive(life(1))], member_updates::PassOn::Yes);
-    assert_eq!(driver.member_count(), 3, "others say that it lives");
+    driver.reconcile_local_down(&[Member::alive(identity(1))]);
+    driver.apply_updates(vec![Member::alive(identity(1))], member_updates::Rebroadcast::Yes);
+    assert_eq!(driver.member_count(), 3, "a peer's alive update must revert the local down state");
 }

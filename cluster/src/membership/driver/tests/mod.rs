@@ -1,4 +1,4 @@
-//! Whole clusters of drivers on a virtual clock. Every failure names the seed that shows it.
+//! Cluster-level driver tests on a virtual clock. Failures report their random seed.
 
 mod false_positives;
 mod simulator;
@@ -8,53 +8,53 @@ use simulator::*;
 use super::*;
 
 #[test]
-fn a_frozen_node_is_back_within_five_seconds_everywhere() {
+fn frozen_node_rejoins_within_five_seconds() {
     for (seed, n) in [(11, 10), (12, 30)] {
         let mut sim = Sim::cluster(seed, 0.0, n);
-        sim.until(10 * SECOND, "joined", Sim::agreed);
+        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
         sim.freeze(4);
-        sim.until(6 * SECOND, "freeze known", Sim::agreed);
+        sim.run_until(6 * SECOND, "freeze detected", Sim::is_converged);
         sim.run(24 * SECOND);
         sim.thaw(4);
-        let back = sim.until(5 * SECOND, "thawed node back", Sim::agreed);
+        let elapsed = sim.run_until(5 * SECOND, "thawed node back", Sim::is_converged);
         sim.run(10 * SECOND);
-        assert!(sim.agreed(), "seed {seed}: nobody was accused by the thawed node");
-        println!("seed {seed}: {n} nodes: back after {back:?}");
+        assert!(sim.is_converged(), "seed {seed}: the thawed node must not declare peers down");
+        println!("seed {seed}: {n} nodes: back after {elapsed:?}");
     }
 }
 
 #[test]
-fn mem_01_an_isolated_node_finds_back_with_and_without_seeds() {
+fn isolated_node_rejoins_with_and_without_seeds() {
     for (seed, isolated) in [(21, 2), (22, 0), (23, 5)] {
         let mut sim = Sim::new(seed, 0.0);
         sim.start("n0", 0, 1, &[]);
         for node in 1..6 {
             sim.start(&format!("n{node}"), node, 1, &[0]);
         }
-        sim.until(10 * SECOND, "joined", Sim::agreed);
-        sim.cut.insert(address(isolated));
+        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
+        sim.partitioned.insert(address(isolated));
         sim.run(60 * SECOND);
-        assert!(sim.nodes[isolated].driver.members().is_empty(), "mem_03, seed {seed}: it knows it is alone");
-        sim.cut.clear();
-        let healed = sim.until(30 * SECOND, "healed", Sim::agreed);
+        assert!(sim.nodes[isolated].driver.members().is_empty(), "seed {seed}: the isolated node must list no peers");
+        sim.partitioned.clear();
+        let healed = sim.run_until(30 * SECOND, "healed", Sim::is_converged);
         println!("seed {seed}: node {isolated} back after {healed:?}");
-        assert!(sim.nodes.iter().all(|node| node.outranked.is_none()), "seed {seed}");
+        assert!(sim.nodes.iter().all(|node| node.name_conflict.is_none()), "seed {seed}");
     }
 }
 
 #[test]
-fn two_halves_become_one_cluster_again() {
+fn partitioned_halves_merge() {
     let mut sim = Sim::cluster(25, 0.02, 12);
-    sim.until(10 * SECOND, "joined", Sim::agreed);
-    sim.cut.extend((0..6).map(address));
+    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
+    sim.partitioned.extend((0..6).map(address));
     sim.run(40 * SECOND);
-    sim.cut.clear();
-    let healed = sim.until(30 * SECOND, "healed", Sim::agreed);
+    sim.partitioned.clear();
+    let healed = sim.run_until(30 * SECOND, "healed", Sim::is_converged);
     println!("seed 25: halves merged after {healed:?}");
 }
 
 #[test]
-fn seeds_may_start_in_any_order_and_later_than_the_others() {
+fn seeds_may_start_late_and_in_any_order() {
     for seed in 31..34 {
         let mut sim = Sim::new(seed, 0.0);
         for node in [3, 4, 5] {
@@ -64,176 +64,176 @@ fn seeds_may_start_in_any_order_and_later_than_the_others() {
         for node in [1, 0] {
             sim.start(&format!("n{node}"), node, 1, &[0, 1]);
         }
-        sim.until(5 * SECOND, "joined", Sim::agreed);
+        sim.run_until(5 * SECOND, "joined", Sim::is_converged);
     }
 }
 
 #[test]
-fn mem_05_a_restart_on_another_port_replaces_the_earlier_life() {
+fn restart_on_another_port_replaces_old_incarnation() {
     for seed in 41..44 {
         let mut sim = Sim::cluster(seed, 0.0, 8);
-        sim.until(10 * SECOND, "joined", Sim::agreed);
+        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
         sim.nodes[5].running = false;
         sim.run(Duration::from_millis(300));
         sim.start("n5", 25, 2, &[0, 1]);
-        let replaced = sim.until(3 * SECOND, "restart known", Sim::agreed);
-        println!("seed {seed}: new life known after {replaced:?}");
+        let replaced = sim.run_until(3 * SECOND, "restart known", Sim::is_converged);
+        println!("seed {seed}: new incarnation propagated after {replaced:?}");
         sim.run(20 * SECOND);
-        assert!(sim.agreed(), "seed {seed}: news about the earlier life does not hurt the new one");
+        assert!(sim.is_converged(), "seed {seed}: stale updates must not affect the new incarnation");
     }
 }
 
 #[test]
-fn mem_06_an_address_under_a_new_name_leaves_one_entry() {
+fn address_reused_under_new_name_leaves_one_entry() {
     let mut sim = Sim::cluster(45, 0.0, 6);
-    sim.until(10 * SECOND, "joined", Sim::agreed);
+    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
     sim.nodes[5].running = false;
     sim.start("renamed", 5, 1, &[0]);
-    sim.until(6 * SECOND, "old name down", Sim::agreed);
-    assert_eq!(knows(&sim.nodes[0], "n5"), None);
-    assert_eq!(knows(&sim.nodes[0], "renamed"), Some(Incarnation(1)));
+    sim.run_until(6 * SECOND, "old name down", Sim::is_converged);
+    assert_eq!(listed_incarnation(&sim.nodes[0], "n5"), None);
+    assert_eq!(listed_incarnation(&sim.nodes[0], "renamed"), Some(Incarnation(1)));
 }
 
 #[test]
-fn mem_07_of_two_nodes_with_one_name_one_is_told_and_the_rest_is_unharmed() {
-    for (seed, boots) in [(51, (1, 1)), (52, (3, 1)), (53, (1, 3))] {
+fn name_conflict_stops_exactly_one_node() {
+    for (seed, incarnations) in [(51, (1, 1)), (52, (3, 1)), (53, (1, 3))] {
         let mut sim = Sim::cluster(seed, 0.0, 6);
-        sim.until(10 * SECOND, "joined", Sim::agreed);
-        let one = sim.start("w", 20, boots.0, &[0]);
-        let two = sim.start("w", 21, boots.1, &[1]);
-        sim.until(10 * SECOND, "one is told", |sim| {
-            sim.nodes[one].outranked.is_some() != sim.nodes[two].outranked.is_some() && sim.agreed()
+        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
+        let one = sim.start("w", 20, incarnations.0, &[0]);
+        let two = sim.start("w", 21, incarnations.1, &[1]);
+        sim.run_until(10 * SECOND, "conflict resolved", |sim| {
+            sim.nodes[one].name_conflict.is_some() != sim.nodes[two].name_conflict.is_some() && sim.is_converged()
         });
         sim.run(20 * SECOND);
-        assert!(sim.agreed(), "seed {seed}");
-        let loser = if boots.0 <= boots.1 { one } else { two };
-        let told = sim.nodes[loser].outranked.clone().expect("told");
-        assert!(!told.down && told.holder.is_some(), "seed {seed}: {told:?}");
+        assert!(sim.is_converged(), "seed {seed}");
+        let loser = if incarnations.0 <= incarnations.1 { one } else { two };
+        let conflict = sim.nodes[loser].name_conflict.clone().expect("name conflict");
+        assert!(!conflict.down && conflict.owner.is_some(), "seed {seed}: {conflict:?}");
     }
 }
 
 #[test]
-fn a_node_that_lost_its_counter_is_told_that_its_name_was_held_later() {
+fn lost_boot_counter_conflicts_with_tombstone() {
     let mut sim = Sim::cluster(55, 0.0, 4);
     sim.start("w", 20, 7, &[0]);
-    sim.until(10 * SECOND, "joined", Sim::agreed);
+    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
     sim.nodes[4].running = false;
-    sim.until(6 * SECOND, "down", Sim::agreed);
-    let again = sim.start("w", 20, 1, &[0]);
-    sim.until(5 * SECOND, "told", |sim| sim.nodes[again].outranked.is_some());
-    let told = sim.nodes[again].outranked.clone().expect("told");
-    assert!(told.down && told.holder.is_some_and(|holder| holder.incarnation == Incarnation(7)));
+    sim.run_until(6 * SECOND, "down", Sim::is_converged);
+    let restarted = sim.start("w", 20, 1, &[0]);
+    sim.run_until(5 * SECOND, "conflict detected", |sim| sim.nodes[restarted].name_conflict.is_some());
+    let conflict = sim.nodes[restarted].name_conflict.clone().expect("name conflict");
+    assert!(conflict.down && conflict.owner.is_some_and(|owner| owner.incarnation == Incarnation(7)));
 }
 
 #[test]
-fn a_goodbye_is_heard_at_once_and_a_new_life_is_welcome() {
+fn leave_propagates_quickly_and_node_can_rejoin() {
     let mut sim = Sim::cluster(71, 0.0, 8);
-    sim.until(10 * SECOND, "joined", Sim::agreed);
+    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
     let now = sim.now;
     sim.nodes[3].driver.leave(now);
-    sim.perform(3);
+    sim.apply_effects(3);
     sim.nodes[3].running = false;
-    let known = sim.until(SECOND, "goodbye known", Sim::agreed);
-    println!("goodbye known after {known:?}");
+    let elapsed = sim.run_until(SECOND, "leave propagated", Sim::is_converged);
+    println!("leave propagated after {elapsed:?}");
     sim.start("n3", 3, 2, &[0]);
-    sim.until(3 * SECOND, "mem_16: back", Sim::agreed);
+    sim.run_until(3 * SECOND, "rejoined", Sim::is_converged);
 }
 
 #[test]
-fn mem_09_a_goodbye_is_heard_by_all_although_most_members_have_just_died() {
+fn leave_reaches_survivors_of_mass_failure() {
     for seed in 73..76 {
         let mut sim = Sim::cluster(seed, 0.0, 30);
-        sim.until(10 * SECOND, "joined", Sim::agreed);
+        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
         for dead in 3..29 {
             sim.nodes[dead].running = false;
         }
         let now = sim.now;
         sim.nodes[29].driver.leave(now);
-        sim.perform(29);
+        sim.apply_effects(29);
         sim.nodes[29].running = false;
-        let unknown = |sim: &Sim| (0..3).all(|node| knows(&sim.nodes[node], "n29").is_none());
-        sim.until(SECOND / 2, "goodbye known", unknown);
+        let unknown = |sim: &Sim| (0..3).all(|node| listed_incarnation(&sim.nodes[node], "n29").is_none());
+        sim.run_until(SECOND / 2, "leave propagated", unknown);
     }
 }
 
 #[test]
-fn a_goodbye_of_an_earlier_life_or_under_another_address_changes_nothing() {
-    let mut driver = Driver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
-    let now = Identity::new(name("w"), address(9), Incarnation(5)).in_generation(2);
-    driver.import(vec![Member::alive(now.clone())], SECOND);
+fn leave_with_mismatched_identity_is_ignored() {
+    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
+    let current = Identity::new(name("w"), address(9), Incarnation(5)).with_generation(2);
+    driver.import(vec![Member::alive(current.clone())], SECOND);
     let others = [
         Identity::new(name("w"), address(9), Incarnation(4)),
         Identity::new(name("w"), address(8), Incarnation(5)),
-        now.clone().in_generation(1),
+        current.clone().with_generation(1),
         Identity::new(name("stranger"), address(7), Incarnation(1)),
     ];
     for other in others {
-        let word = message::word(&message::Word::Leaving(other)).expect("encodes");
-        driver.receive(address(9), &word, SECOND).expect("well formed");
+        let payload = message::encode_control(&message::ControlMessage::Leave(other)).expect("encodes");
+        driver.receive(address(9), &payload, SECOND).expect("well formed");
         assert_eq!(driver.members().len(), 1);
     }
-    let word = message::word(&message::Word::Leaving(now)).expect("encodes");
-    driver.receive(address(9), &word, SECOND).expect("well formed");
+    let payload = message::encode_control(&message::ControlMessage::Leave(current)).expect("encodes");
+    driver.receive(address(9), &payload, SECOND).expect("well formed");
     assert!(driver.members().is_empty());
 }
 
 #[test]
-fn a_stranger_at_the_address_of_a_seed_is_found_in_seconds() {
+fn new_node_at_seed_address_is_discovered() {
     for seed in 35..38 {
         let mut sim = Sim::new(seed, 0.0);
         for node in [0, 3, 4, 5] {
             sim.start(&format!("n{node}"), node, 1, &[0]);
         }
-        sim.until(10 * SECOND, "joined", Sim::agreed);
+        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
         sim.nodes[0].running = false;
         sim.run(20 * SECOND);
         sim.start("successor", 0, 1, &[]);
-        let found = sim.until(6 * SECOND, "found", Sim::agreed);
+        let found = sim.run_until(6 * SECOND, "found", Sim::is_converged);
         println!("seed {seed}: found after {found:?}");
     }
 }
 
 #[test]
-fn mem_11_late_news_of_an_earlier_life_revives_nobody() {
-    let mut driver = Driver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
-    let life = |boot| Identity::new(name("w"), address(9), Incarnation(boot));
-    let told = [Member::alive(life(1)), Member::down(life(1)), Member::down(life(10)), Member::alive(life(2))];
-    for news in told {
-        driver.import(vec![news], SECOND);
+fn stale_incarnation_does_not_revive_member() {
+    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
+    let identity = |boot| Identity::new(name("w"), address(9), Incarnation(boot));
+    let updates = [Member::alive(identity(1)), Member::down(identity(1)), Member::down(identity(10)), Member::alive(identity(2))];
+    for update in updates {
+        driver.import(vec![update], SECOND);
     }
     assert!(driver.members().is_empty());
-    assert_eq!(driver.holder(&name("w")), Some((life(10), true)));
+    assert_eq!(driver.name_owner(&name("w")), Some((identity(10), true)));
 }
 
 #[test]
-fn mem_12_a_hundred_renewals_leave_one_entry() {
-    let mut driver = Driver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
+fn repeated_rejoins_leave_one_entry() {
+    let mut driver = SwimDriver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
     for generation in 0..100 {
-        let renewed = Identity::new(name("w"), address(9), Incarnation(1)).in_generation(generation);
+        let renewed = Identity::new(name("w"), address(9), Incarnation(1)).with_generation(generation);
         driver.import(vec![Member::alive(renewed.clone()), Member::down(renewed)], SECOND);
     }
     assert_eq!(driver.export().len(), 2, "the member and the node itself");
 }
 
 #[test]
-fn rumours_reach_everybody_within_a_second_or_two() {
+fn record_broadcast_reaches_all_nodes_within_two_seconds() {
     let mut sim = Sim::cluster(81, 0.0, 20);
-    sim.until(10 * SECOND, "joined", Sim::agreed);
+    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
     sim.nodes[7].driver.announce_version(42, None);
-    let everybody = |sim: &Sim| {
-        let told = |node: &Node| node.rumours.iter().any(|rumour| rumour.version == 42);
-        sim.live().all(|(at, node)| at == 7 || told(node))
+    let all_received = |sim: &Sim| {
+        let received = |node: &Node| node.broadcasts.iter().any(|broadcast| broadcast.version == 42);
+        sim.live().all(|(i, node)| i == 7 || received(node))
     };
-    let spread = sim.until(2 * SECOND, "rumour spread", everybody);
-    println!("rumour known to 20 nodes after {spread:?}");
+    let elapsed = sim.run_until(2 * SECOND, "broadcast propagated", all_received);
+    println!("broadcast reached 20 nodes after {elapsed:?}");
 }
 
-fn generations(sim: &Sim) -> u32 {
+fn total_rejoins(sim: &Sim) -> u32 {
     sim.nodes.iter().map(|node| node.driver.identity().generation).sum()
 }
 
-/// Payload, seal, UDP and IP headers of one node in a second, on average.
-fn traffic(sim: &mut Sim, time: Duration) -> f64 {
+/// Mean bytes per second sent by a node, including encryption overhead and UDP/IP headers.
+fn measure_traffic(sim: &mut Sim, time: Duration) -> f64 {
     let (packets, bytes) = (sim.sent, sim.nodes.iter().map(|node| node.bytes).sum::<u64>());
     sim.run(time);
     let bytes = sim.nodes.iter().map(|node| node.bytes).sum::<u64>() - bytes;
@@ -242,265 +242,263 @@ fn traffic(sim: &mut Sim, time: Duration) -> f64 {
 }
 
 #[test]
-fn a_join_is_known_everywhere_within_a_second_in_small_clusters() {
+fn join_propagates_within_a_second_in_small_clusters() {
     for (seed, n) in [(1, 3), (2, 10), (3, 10)] {
         let mut sim = Sim::joined(seed, 0.0, n - 1);
         sim.start("late", 90, 1, &[0]);
-        let known = sim.until(SECOND, "join known", Sim::agreed);
-        println!("seed {seed}: {n} nodes: join known after {known:?}");
+        let elapsed = sim.run_until(SECOND, "join known", Sim::is_converged);
+        println!("seed {seed}: {n} nodes: join known after {elapsed:?}");
     }
 }
 
 #[test]
-fn a_killed_node_is_down_everywhere_in_time_and_so_is_one_without_power() {
+fn process_and_host_failures_are_detected_in_time() {
     for (seed, n, loss, limit) in [(4, 3, 0.0, 4), (5, 10, 0.0, 4), (6, 10, 0.05, 4), (7, 50, 0.0, 5), (8, 50, 0.2, 6)]
     {
         let mut sim = Sim::joined(seed, loss, n);
         sim.kill(n - 1);
-        let killed = sim.until(limit * SECOND, "kill known", Sim::agreed);
+        let killed = sim.run_until(limit * SECOND, "kill known", Sim::is_converged);
         sim.run(5 * SECOND);
-        sim.unplug(n - 2);
-        let unplugged = sim.until(limit * SECOND, "loss of power known", Sim::agreed);
+        sim.power_off(n - 2);
+        let unplugged = sim.run_until(limit * SECOND, "loss of power known", Sim::is_converged);
         println!("seed {seed}: {n} nodes, loss {loss}: killed {killed:?}, unplugged {unplugged:?}");
-        assert_eq!(generations(&sim), 0, "seed {seed}");
+        assert_eq!(total_rejoins(&sim), 0, "seed {seed}");
     }
 }
 
 #[test]
-fn a_hundred_nodes_find_each_other_and_a_death_at_a_fifth_of_all_packets_lost() {
+fn hundred_nodes_converge_and_detect_failure_at_20_percent_loss() {
     let mut sim = Sim::cluster(9, 0.2, 100);
-    let joined = sim.until(10 * SECOND, "joined", Sim::agreed);
+    let joined = sim.run_until(10 * SECOND, "joined", Sim::is_converged);
     sim.run(5 * SECOND);
-    sim.unplug(50);
-    let known = sim.until(6 * SECOND, "death known", Sim::agreed);
-    println!("seed 9: joined {joined:?}, death known {known:?}");
-    assert_eq!(generations(&sim), 0);
+    sim.power_off(50);
+    let elapsed = sim.run_until(6 * SECOND, "death known", Sim::is_converged);
+    println!("seed 9: joined {joined:?}, death known {elapsed:?}");
+    assert_eq!(total_rejoins(&sim), 0);
 }
 
 #[test]
-fn a_broken_link_makes_a_kill_known_in_a_second() {
+fn link_failure_hint_detects_crash_within_a_second() {
     for (seed, n) in [(10, 5), (11, 10)] {
         let mut sim = Sim::joined(seed, 0.0, n);
         sim.kill(0);
         let now = sim.now;
         sim.nodes[1].driver.suspect_hint(&name("n0"), Incarnation(1), now);
-        sim.perform(1);
-        let known = sim.until(SECOND, "kill known", Sim::agreed);
-        println!("seed {seed}: {n} nodes: known after {known:?}");
-        // A hint about a node that is well does it no harm, nor one about an earlier life.
+        sim.apply_effects(1);
+        let elapsed = sim.run_until(SECOND, "kill known", Sim::is_converged);
+        println!("seed {seed}: {n} nodes: known after {elapsed:?}");
+        // Hints about a healthy node or another incarnation are harmless.
         for incarnation in [1, 7] {
             let now = sim.now;
             sim.nodes[1].driver.suspect_hint(&name("n2"), Incarnation(incarnation), now);
-            sim.perform(1);
+            sim.apply_effects(1);
         }
         sim.run(5 * SECOND);
-        assert!(sim.agreed() && generations(&sim) == 0);
+        assert!(sim.is_converged() && total_rejoins(&sim) == 0);
     }
 }
 
 #[test]
-fn half_of_a_cluster_and_nearly_all_of_one_may_die_at_once() {
+fn mass_failure_is_detected() {
     for (seed, n, dead, limit) in [(12, 16, 8, 8), (13, 30, 27, 12)] {
-        for power in [true, false] {
+        for host_up in [true, false] {
             let mut sim = Sim::joined(seed, 0.0, n);
             for node in n - dead..n {
-                if power { sim.kill(node) } else { sim.unplug(node) }
+                if host_up { sim.kill(node) } else { sim.power_off(node) }
             }
-            let known = sim.until(limit * SECOND, "deaths known", Sim::agreed);
-            println!("seed {seed}: {dead} of {n} dead, power {power}: known after {known:?}");
-            assert_eq!(generations(&sim), 0, "seed {seed}: the survivors never doubted each other aloud");
+            let elapsed = sim.run_until(limit * SECOND, "deaths known", Sim::is_converged);
+            println!("seed {seed}: {dead} of {n} failed, host up {host_up}: detected after {elapsed:?}");
+            assert_eq!(total_rejoins(&sim), 0, "seed {seed}: no survivor may be declared down");
         }
     }
 }
 
-/// None of the others is ever declared down, by anybody, and none has to rejoin.
 #[test]
-fn one_way_cuts_of_one_node_in_ten_hurt_no_other() {
-    for (seed, mute) in [(14, true), (15, false)] {
+fn asymmetric_partition_does_not_affect_healthy_nodes() {
+    for (seed, outbound) in [(14, true), (15, false)] {
         let mut sim = Sim::joined(seed, 0.0, 10);
-        if mute {
-            sim.mute.insert(address(4))
+        if outbound {
+            sim.outbound_blocked.insert(address(4))
         } else {
-            sim.deaf.insert(address(4))
+            sim.inbound_blocked.insert(address(4))
         };
         let others: Vec<usize> = (0..10).filter(|node| *node != 4).collect();
         for _ in 0..300 {
             sim.run(SECOND);
             for one in &others {
                 for other in others.iter().filter(|other| *other != one) {
-                    assert!(knows(&sim.nodes[*one], &format!("n{other}")).is_some(), "seed {seed}: {one} lost {other}");
+                    assert!(listed_incarnation(&sim.nodes[*one], &format!("n{other}")).is_some(), "seed {seed}: {one} lost {other}");
                 }
                 assert_eq!(sim.nodes[*one].driver.identity().generation, 0, "seed {seed}: {one} had to rejoin");
             }
         }
         let generation = sim.nodes[4].driver.identity().generation;
-        assert!(generation <= 2, "seed {seed}: {generation} rejoins of the one that is cut");
-        assert!(others.iter().all(|one| knows(&sim.nodes[*one], "n4").is_none()), "seed {seed}");
-        sim.mute.clear();
-        sim.deaf.clear();
-        let healed = sim.until(10 * SECOND, "healed", Sim::agreed);
+        assert!(generation <= 2, "seed {seed}: the partitioned node rejoined {generation} times");
+        assert!(others.iter().all(|one| listed_incarnation(&sim.nodes[*one], "n4").is_none()), "seed {seed}");
+        sim.outbound_blocked.clear();
+        sim.inbound_blocked.clear();
+        let healed = sim.run_until(10 * SECOND, "healed", Sim::is_converged);
         sim.run(5 * SECOND);
-        assert!(sim.agreed() && others.iter().all(|one| sim.nodes[*one].driver.identity().generation == 0));
-        println!("seed {seed}, mute {mute}: healed after {healed:?}");
+        assert!(sim.is_converged() && others.iter().all(|one| sim.nodes[*one].driver.identity().generation == 0));
+        println!("seed {seed}, outbound blocked {outbound}: healed after {healed:?}");
     }
 }
 
 #[test]
-fn a_frozen_node_accuses_nobody_and_keeps_its_table() {
+fn frozen_node_keeps_members_and_causes_no_false_positives() {
     for seed in [16, 17] {
         let mut sim = Sim::joined(seed, 0.0, 10);
         sim.freeze(4);
         sim.run(60 * SECOND);
         assert_eq!(sim.nodes[4].driver.member_count(), 9);
         sim.thaw(4);
-        let back = sim.until(5 * SECOND, "back", Sim::agreed);
+        let elapsed = sim.run_until(5 * SECOND, "back", Sim::is_converged);
         for _ in 0..40 {
             sim.run(SECOND / 2);
-            assert!(sim.agreed(), "seed {seed}");
+            assert!(sim.is_converged(), "seed {seed}");
         }
-        let own = sim.nodes[4].driver.identity().generation;
-        assert_eq!(generations(&sim), own, "seed {seed}: nobody else had to rejoin");
-        println!("seed {seed}: back after {back:?}");
+        let frozen_rejoins = sim.nodes[4].driver.identity().generation;
+        assert_eq!(total_rejoins(&sim), frozen_rejoins, "seed {seed}: only the frozen node may rejoin");
+        println!("seed {seed}: back after {elapsed:?}");
     }
 }
 
 #[test]
-fn a_standstill_of_a_second_is_no_death() {
+fn one_second_pause_is_tolerated() {
     let mut sim = Sim::joined(18, 0.0, 10);
     for node in [3, 5, 7] {
         sim.freeze(node);
         sim.run(Duration::from_millis(1200));
         sim.thaw(node);
         sim.run(2 * SECOND);
-        assert!(sim.agreed());
+        assert!(sim.is_converged());
     }
-    assert_eq!(generations(&sim), 0);
+    assert_eq!(total_rejoins(&sim), 0);
 }
 
 #[test]
-fn lost_packets_kill_nobody_and_fill_no_packets() {
-    for (seed, n, loss, most) in
+fn packet_loss_causes_no_false_positives_or_excess_traffic() {
+    for (seed, n, loss, max_bytes) in
         [(61, 20, 0.0, 800.0), (62, 20, 0.05, 1000.0), (63, 20, 0.2, 1500.0), (64, 60, 0.2, 1500.0)]
     {
         let mut sim = Sim::cluster(seed, loss, n);
-        sim.until(20 * SECOND, "joined", Sim::agreed);
+        sim.run_until(20 * SECOND, "joined", Sim::is_converged);
         sim.run(20 * SECOND);
-        let bytes = traffic(&mut sim, if n > 20 { 20 * SECOND } else { 60 * SECOND });
+        let bytes = measure_traffic(&mut sim, if n > 20 { 20 * SECOND } else { 60 * SECOND });
         println!("seed {seed}: {n} nodes, loss {loss}: {bytes:.0} bytes a second");
-        assert!(bytes < most, "seed {seed}: {bytes} bytes a second");
-        assert!(sim.agreed());
-        assert_eq!(generations(&sim), 0, "seed {seed}: somebody was declared down");
+        assert!(bytes < max_bytes, "seed {seed}: {bytes} bytes a second");
+        assert!(sim.is_converged());
+        assert_eq!(total_rejoins(&sim), 0, "seed {seed}: a healthy node was declared down");
     }
 }
 
 #[test]
-fn both_are_told_of_a_clash_of_names() {
+fn name_conflict_is_reported_to_both_nodes() {
     for seed in [65, 66] {
         let mut sim = Sim::joined(seed, 0.0, 6);
         let first = sim.start("w", 20, 2, &[0]);
-        sim.until(5 * SECOND, "joined", Sim::agreed);
+        sim.run_until(5 * SECOND, "joined", Sim::is_converged);
         let second = sim.start("w", 21, 1, &[1]);
-        sim.until(5 * SECOND, "both told", |sim| {
+        sim.run_until(5 * SECOND, "both notified", |sim| {
             let loser = &sim.nodes[second];
-            loser.outranked.is_some() && sim.nodes[first].rivals.iter().any(|rival| rival == loser.driver.identity())
+            loser.name_conflict.is_some() && sim.nodes[first].duplicates.iter().any(|duplicate| duplicate == loser.driver.identity())
         });
         sim.run(5 * SECOND);
-        assert!(sim.agreed() && sim.nodes[first].outranked.is_none());
+        assert!(sim.is_converged() && sim.nodes[first].name_conflict.is_none());
     }
 }
 
-/// Two drivers that exchange states, and the bytes of it.
-fn exchange(asker: &mut Driver, asked: &mut Driver) -> (usize, usize) {
-    let (mut bytes, mut steps, mut ask) = (0, 0, Some(asker.exchange_open()));
-    while let Some(question) = ask {
-        let reply = asked.exchange_serve(&question, SECOND).expect("a question");
-        assert!(question.len().max(reply.len()) <= EXCHANGE_MAX);
-        bytes += question.len() + reply.len();
+/// Runs a full sync and returns the bytes transferred and the number of round trips.
+fn push_pull(client: &mut SwimDriver, server: &mut SwimDriver) -> (usize, usize) {
+    let (mut bytes, mut steps, mut next_request) = (0, 0, Some(client.start_push_pull()));
+    while let Some(request) = next_request {
+        let response = server.serve_push_pull(&request, SECOND).expect("valid request");
+        assert!(request.len().max(response.len()) <= MAX_PUSH_PULL_BYTES);
+        bytes += request.len() + response.len();
         steps += 1;
-        ask = asker.exchange_next(&reply, SECOND).expect("a reply");
+        next_request = client.on_push_pull_response(&response, SECOND).expect("valid response");
     }
     (bytes, steps)
 }
 
-fn driver(port: usize) -> Driver {
-    Driver::new(Identity::new(name(&format!("n{port}")), address(port), Incarnation(1)), port as u64, SECOND)
+fn driver(port: usize) -> SwimDriver {
+    SwimDriver::new(Identity::new(name(&format!("n{port}")), address(port), Incarnation(1)), port as u64, SECOND)
 }
 
-fn crowd(from: usize, to: usize) -> Vec<Member<Identity>> {
-    let id = |at| Identity::new(name(&format!("crowd-{at}")), address(at), Incarnation(1));
-    (from..to).map(|at| Member::alive(id(at))).collect()
+fn alive_members(from: usize, to: usize) -> Vec<Member<Identity>> {
+    let id = |i| Identity::new(name(&format!("crowd-{i}")), address(i), Incarnation(1));
+    (from..to).map(|i| Member::alive(id(i))).collect()
 }
 
 #[test]
-fn an_exchange_tells_both_sides_what_only_one_knew_and_little_when_they_agree() {
+fn push_pull_merges_both_ways_and_is_cheap_when_in_sync() {
     let (mut one, mut other) = (driver(1), driver(2));
-    one.import(crowd(0, 300), SECOND);
-    other.import(crowd(200, 500), SECOND);
-    exchange(&mut one, &mut other);
+    one.import(alive_members(0, 300), SECOND);
+    other.import(alive_members(200, 500), SECOND);
+    push_pull(&mut one, &mut other);
     assert_eq!(one.fingerprint(), other.fingerprint());
     assert_eq!((one.member_count(), other.member_count()), (501, 501));
-    let (bytes, steps) = exchange(&mut one, &mut other);
-    assert!(bytes < 700 && steps == 1, "{bytes} bytes in {steps} steps for nothing");
-    one.import(crowd(600, 601), SECOND);
-    let (bytes, steps) = exchange(&mut one, &mut other);
+    let (bytes, steps) = push_pull(&mut one, &mut other);
+    assert!(bytes < 700 && steps == 1, "{bytes} bytes in {steps} steps while in sync");
+    one.import(alive_members(600, 601), SECOND);
+    let (bytes, steps) = push_pull(&mut one, &mut other);
     assert!(bytes < 2000 && steps <= 2, "{bytes} bytes in {steps} steps for one member");
     assert_eq!(one.fingerprint(), other.fingerprint());
 }
 
 #[test]
-fn an_exchange_of_many_members_goes_in_pieces() {
+fn large_push_pull_takes_several_rounds() {
     let (mut joiner, mut member) = (driver(1), driver(2));
-    member.import(crowd(0, 5000), SECOND);
-    let (bytes, steps) = exchange(&mut joiner, &mut member);
+    member.import(alive_members(0, 5000), SECOND);
+    let (bytes, steps) = push_pull(&mut joiner, &mut member);
     assert!(steps >= 3, "{steps} steps");
     assert_eq!(joiner.fingerprint(), member.fingerprint());
     println!("5000 members in {steps} steps of {bytes} bytes");
 }
 
-/// mem_09, mem_11: who is down is told where it matters, and the memory of it ends.
 #[test]
-fn mem_09_an_exchange_ends_the_belief_in_a_dead_member_and_does_not_hand_its_memory_on() {
-    let (mut knows, mut believes, mut fresh) = (driver(1), driver(2), driver(3));
+fn push_pull_delivers_down_state_without_recirculating_tombstones() {
+    let (mut informed, mut stale, mut fresh) = (driver(1), driver(2), driver(3));
     let dead = Identity::new(name("dead"), address(9), Incarnation(4));
-    believes.import(vec![Member::alive(dead.clone())], SECOND);
-    knows.import(vec![Member::down(dead.clone())], SECOND);
-    exchange(&mut believes, &mut knows);
-    assert_eq!(believes.knows(&name("dead")), Some((Incarnation(4), false)), "not at the first word");
-    (1..=5).for_each(|step| believes.tick(SECOND + step * SECOND / 10));
-    assert_eq!(believes.knows(&name("dead")), Some((Incarnation(4), true)));
-    for asked in [&mut knows, &mut believes] {
-        exchange(&mut fresh, asked);
+    stale.import(vec![Member::alive(dead.clone())], SECOND);
+    informed.import(vec![Member::down(dead.clone())], SECOND);
+    push_pull(&mut stale, &mut informed);
+    assert_eq!(stale.member_status(&name("dead")), Some((Incarnation(4), false)), "the down report must be confirmed first");
+    (1..=5).for_each(|step| stale.tick(SECOND + step * SECOND / 10));
+    assert_eq!(stale.member_status(&name("dead")), Some((Incarnation(4), true)));
+    for server in [&mut informed, &mut stale] {
+        push_pull(&mut fresh, server);
     }
-    for other in [&mut knows, &mut believes] {
-        exchange(other, &mut fresh);
+    for other in [&mut informed, &mut stale] {
+        push_pull(other, &mut fresh);
     }
     assert!(!fresh.members().contains_key(&name("dead")));
-    exchange(&mut fresh, &mut believes);
-    let before = believes.export().len();
-    exchange(&mut believes, &mut fresh);
-    assert_eq!(believes.export().len(), before);
+    push_pull(&mut fresh, &mut stale);
+    let before = stale.export().len();
+    push_pull(&mut stale, &mut fresh);
+    assert_eq!(stale.export().len(), before);
 }
 
 #[test]
-fn a_joiner_exchanges_at_once_and_everybody_knows_it() {
+fn joining_node_syncs_immediately() {
     let mut sim = Sim::joined(91, 0.0, 40);
     let joiner = sim.start("late", 60, 1, &[0]);
     let knows_all = |sim: &Sim| sim.nodes[joiner].driver.member_count() == 40;
-    let known = sim.until(SECOND / 2, "the joiner knows all", knows_all);
-    let seen = sim.until(2 * SECOND, "joiner known", Sim::agreed);
-    println!("the joiner knew all after {known:?} and was known after {seen:?}");
-    assert!(sim.exchanged > 0);
+    let elapsed = sim.run_until(SECOND / 2, "the joiner knows all", knows_all);
+    let propagated = sim.run_until(2 * SECOND, "joiner known", Sim::is_converged);
+    println!("the joiner knew all after {elapsed:?} and was known after {propagated:?}");
+    assert!(sim.push_pull_bytes > 0);
 }
 
 #[test]
-fn the_settings_follow_the_size_of_the_cluster() {
+fn size_class_follows_cluster_size() {
     let mut one = driver(1);
-    let class = |driver: &Driver| driver.class;
-    one.import(crowd(0, 60), SECOND);
+    let class = |driver: &SwimDriver| driver.size_class;
+    one.import(alive_members(0, 60), SECOND);
     assert_eq!(class(&one), 1);
-    let downs = |from, to| crowd(from, to).into_iter().map(|m| Member::down(m.id().clone())).collect();
+    let downs = |from, to| alive_members(from, to).into_iter().map(|m| Member::down(m.id().clone())).collect();
     one.import(downs(0, 12), SECOND);
-    assert_eq!((one.member_count(), class(&one)), (48, 1), "not at once");
+    assert_eq!((one.member_count(), class(&one)), (48, 1), "hysteresis delays the change");
     one.import(downs(12, 25), SECOND);
     assert_eq!(class(&one), 0);
 }

@@ -1,125 +1,118 @@
-//! Four-bit weights on AVX2, and the tile that all products but one share: 16 rows by up to four columns.
+//! AVX2 matmul for Q4 weights, and the 16x4 tile kernel that Q8 x i16 also uses.
 //!
-//! A register holds eight rows. Eight-bit activations: weights stay below 16, so a product of two of them fits 16 bits
-//! eight times over and a block needs one widening at its end. Sixteen-bit activations: weights are widened to 16 bits,
-//! even and odd bytes apart, and two products go to 32 bits in one instruction.
-//! Called by the table of kernels. Pure.
+//! A register holds eight rows. With i8 activations, a block's partial sums fit in 16 bits because
+//! weights are below 16, so they are widened once per block. With i16 activations, even and odd
+//! weight bytes are widened separately and `vpmaddwd` sums pairs of products into 32 bits.
 
 use std::arch::x86_64::*;
 
-use super::super::Columns;
+use super::super::QuantizedActivations;
 use super::super::prefetch;
-use crate::quantization::BLOCK;
-use crate::repack::Form;
+use crate::quantization::QUANT_BLOCK;
+use crate::repack::QuantFormat;
 use crate::repack::PANEL_ROWS;
-use crate::repack::Q4_NUMBERS;
-use crate::repack::STEP;
-use crate::repack::VECTOR;
+use crate::repack::Q4_QUANT_BYTES;
+use crate::repack::STEP_COLUMNS;
+use crate::repack::VECTOR_BYTES;
 
 /// Steps of four columns in a block.
-pub(super) const STEPS: usize = BLOCK / STEP;
-/// Columns of one tile: its sums fill eight of sixteen registers.
-pub(super) const TILE: usize = 4;
+pub(super) const STEPS_PER_BLOCK: usize = QUANT_BLOCK / STEP_COLUMNS;
+/// The accumulators of one tile fill eight of the sixteen registers.
+pub(super) const TILE_COLUMNS: usize = 4;
 
 /// One panel block, ready to be multiplied.
 #[repr(align(64))]
-pub(super) struct Unpacked {
+pub(super) struct UnpackedBlock {
     /// A vector of 64 bytes for each four bytes of activations.
-    pub(super) numbers: [u8; 2 * BLOCK * PANEL_ROWS],
+    pub(super) quants: [u8; 2 * QUANT_BLOCK * PANEL_ROWS],
     pub(super) scales: [f32; PANEL_ROWS],
     pub(super) offsets: [f32; PANEL_ROWS],
 }
 
-/// Loads 32 bytes at `bytes[at..]`.
-///
 /// # Safety
-/// `at + 32 <= bytes.len()`.
+/// `pos + 32 <= bytes.len()`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn load(bytes: &[u8], at: usize) -> __m256i {
-    debug_assert!(at + 32 <= bytes.len());
-    // SAFETY: the caller's promise; unaligned loads are allowed.
-    unsafe { _mm256_loadu_si256(bytes.as_ptr().add(at).cast()) }
+pub(super) unsafe fn load(bytes: &[u8], pos: usize) -> __m256i {
+    debug_assert!(pos + 32 <= bytes.len());
+    // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
+    unsafe { _mm256_loadu_si256(bytes.as_ptr().add(pos).cast()) }
 }
 
-/// Stores 32 bytes at `bytes[at..]`.
-///
 /// # Safety
-/// `at + 32 <= bytes.len()`.
+/// `pos + 32 <= bytes.len()`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn store(bytes: &mut [u8], at: usize, value: __m256i) {
-    debug_assert!(at + 32 <= bytes.len());
-    // SAFETY: the caller's promise; unaligned stores are allowed.
-    unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().add(at).cast(), value) }
+pub(super) unsafe fn store(bytes: &mut [u8], pos: usize, value: __m256i) {
+    debug_assert!(pos + 32 <= bytes.len());
+    // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
+    unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().add(pos).cast(), value) }
 }
 
-/// Eight f16 at `bytes[at..]` as f32.
-///
 /// # Safety
-/// `at + 16 <= bytes.len()`.
+/// `pos + 16 <= bytes.len()`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn halves(bytes: &[u8], at: usize) -> __m256 {
-    debug_assert!(at + 16 <= bytes.len());
-    // SAFETY: the caller's promise; unaligned loads are allowed.
-    unsafe { _mm256_cvtph_ps(_mm_loadu_si128(bytes.as_ptr().add(at).cast())) }
+pub(super) unsafe fn load_f16x8(bytes: &[u8], pos: usize) -> __m256 {
+    debug_assert!(pos + 16 <= bytes.len());
+    // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
+    unsafe { _mm256_cvtph_ps(_mm_loadu_si128(bytes.as_ptr().add(pos).cast())) }
 }
 
-/// The numbers of block `at`, as bytes.
+/// Returns a pointer to the quantized values of block `pos`.
 ///
 /// # Safety
-/// `at` is below the number of blocks, and the columns' width is that of `WORDS`.
+/// `pos` is in bounds, and the precision of `x` matches `INT16`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn numbers<const WORDS: bool>(x: &Columns, at: usize) -> *const i8 {
-    debug_assert!(at < if WORDS { x.words.len() } else { x.bytes.len() });
-    // SAFETY: the caller's promise.
-    unsafe { if WORDS { x.words.as_ptr().add(at).cast() } else { x.bytes.as_ptr().add(at).cast() } }
+pub(super) unsafe fn activation_ptr<const INT16: bool>(x: &QuantizedActivations, pos: usize) -> *const i8 {
+    debug_assert!(pos < if INT16 { x.quants_i16.len() } else { x.quants_i8.len() });
+    // SAFETY: the caller upholds this function's contract.
+    unsafe { if INT16 { x.quants_i16.as_ptr().add(pos).cast() } else { x.quants_i8.as_ptr().add(pos).cast() } }
 }
 
-/// Four bytes of activations, repeated over the register.
+/// Broadcasts four bytes of activations to every lane.
 ///
 /// # Safety
-/// They are within their block.
+/// The four bytes at `4 * step` are within the block.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn spread(numbers: *const i8, step: usize) -> __m256i {
-    // SAFETY: the caller's promise; the read is unaligned.
-    unsafe { _mm256_set1_epi32(numbers.cast::<i32>().add(step).read_unaligned()) }
+pub(super) unsafe fn broadcast(quants: *const i8, step: usize) -> __m256i {
+    // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
+    unsafe { _mm256_set1_epi32(quants.cast::<i32>().add(step).read_unaligned()) }
 }
 
-/// Adds products: pairs of bytes to sixteen 16-bit sums, or pairs of words to eight 32-bit ones.
+/// Accumulates pairwise products into sixteen i16 sums, or eight i32 sums if `INT16`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) fn multiplied<const WORDS: bool>(sums: __m256i, w: __m256i, x: __m256i) -> __m256i {
-    if WORDS {
+pub(super) fn multiply_add<const INT16: bool>(sums: __m256i, w: __m256i, x: __m256i) -> __m256i {
+    if INT16 {
         _mm256_add_epi32(sums, _mm256_madd_epi16(w, x))
     } else {
         _mm256_add_epi16(sums, _mm256_maddubs_epi16(w, x))
     }
 }
 
-/// The sums of a block as eight 32-bit ones.
+/// Reduces a block's accumulator to eight i32 sums.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-fn widened<const WORDS: bool>(sums: __m256i) -> __m256i {
-    if WORDS { sums } else { _mm256_madd_epi16(sums, _mm256_set1_epi16(1)) }
+fn widen_sums<const INT16: bool>(sums: __m256i) -> __m256i {
+    if INT16 { sums } else { _mm256_madd_epi16(sums, _mm256_set1_epi16(1)) }
 }
 
 /// `acc = fma(dot * scale of x, scales of w, acc)` for eight rows.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) fn scaled(dot: __m256i, x_scale: f32, w_scale: __m256, acc: __m256) -> __m256 {
+pub(super) fn scale_add(dot: __m256i, x_scale: f32, w_scale: __m256, acc: __m256) -> __m256 {
     _mm256_fmadd_ps(_mm256_mul_ps(_mm256_cvtepi32_ps(dot), _mm256_set1_ps(x_scale)), w_scale, acc)
 }
 
-/// 32 packed bytes of four-bit weights as two registers of bytes, low nibbles first, or four of words, in the order
-/// of the activations.
+/// Unpacks 32 bytes of Q4 weights in activation order: two u8 registers (low nibbles first), or
+/// four i16 registers if `INT16`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-fn nibbles<const WORDS: bool>(packed: __m256i) -> [__m256i; 4] {
-    if WORDS {
+fn unpack_nibbles<const INT16: bool>(packed: __m256i) -> [__m256i; 4] {
+    if INT16 {
         let low = _mm256_set1_epi16(15);
         [
             _mm256_and_si256(packed, low),
@@ -134,116 +127,114 @@ fn nibbles<const WORDS: bool>(packed: __m256i) -> [__m256i; 4] {
     }
 }
 
-/// Four-bit weights.
-///
 /// # Safety
-/// See `Kernels::panel`, which checks all bounds; the columns' width is that of `WORDS`.
+/// The bounds checked by `Kernels::matmul_panel` hold, and the precision of `x` matches `INT16`.
 #[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn q4<const WORDS: bool>(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+pub(super) unsafe fn matmul_q4<const INT16: bool>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     if acc.len() == PANEL_ROWS {
-        // SAFETY: the caller's promise.
-        return unsafe { q4_single::<WORDS>(panel, x, first, acc) };
+        // SAFETY: the caller upholds this function's contract.
+        return unsafe { matvec_q4::<INT16>(panel, x, first, acc) };
     }
     acc.fill(0.0);
-    let parts = if WORDS { 4 } else { 2 };
-    let mut w = Unpacked { numbers: [0; _], scales: [0.0; _], offsets: [0.0; _] };
-    for (index, block) in panel.chunks_exact(Form::Q4.block_bytes()).enumerate() {
+    let parts = if INT16 { 4 } else { 2 };
+    let mut w = UnpackedBlock { quants: [0; _], scales: [0.0; _], offsets: [0.0; _] };
+    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
         prefetch(block);
-        for pair in 0..STEPS / 2 {
+        for pair in 0..STEPS_PER_BLOCK / 2 {
             for half in 0..2 {
                 // SAFETY: a block has 256 packed bytes, which become 512 or 1,024.
                 unsafe {
-                    let unpacked = nibbles::<WORDS>(load(block, pair * VECTOR + half * 32));
-                    for (part, numbers) in unpacked.into_iter().enumerate().take(parts) {
-                        store(&mut w.numbers, (pair * parts + part) * VECTOR + half * 32, numbers);
+                    let unpacked = unpack_nibbles::<INT16>(load(block, pair * VECTOR_BYTES + half * 32));
+                    for (part, quants) in unpacked.into_iter().enumerate().take(parts) {
+                        store(&mut w.quants, (pair * parts + part) * VECTOR_BYTES + half * 32, quants);
                     }
                 }
             }
         }
-        // SAFETY: scales and offsets follow the numbers; the columns are as promised.
+        // SAFETY: scales and offsets follow the quants, and the caller guarantees the bounds of
+        // `x`.
         unsafe {
-            widen(block, Q4_NUMBERS, &mut w.scales);
-            widen(block, Q4_NUMBERS + 2 * PANEL_ROWS, &mut w.offsets);
-            tiles::<WORDS, true>(&w, x, index * x.count + first, acc);
+            load_f16x16(block, Q4_QUANT_BYTES, &mut w.scales);
+            load_f16x16(block, Q4_QUANT_BYTES + 2 * PANEL_ROWS, &mut w.offsets);
+            accumulate_block::<INT16, true>(&w, x, index * x.num_columns + first, acc);
         }
     }
 }
 
-/// Sixteen f16 as f32.
-///
 /// # Safety
-/// `at + 32 <= block.len()`.
+/// `pos + 32 <= block.len()`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn widen(block: &[u8], at: usize, out: &mut [f32; PANEL_ROWS]) {
+pub(super) unsafe fn load_f16x16(block: &[u8], pos: usize, out: &mut [f32; PANEL_ROWS]) {
     for half in 0..2 {
-        // SAFETY: the caller's promise; `out` has two registers.
-        unsafe { _mm256_storeu_ps(out.as_mut_ptr().add(half * 8), halves(block, at + half * 16)) };
+        // SAFETY: the caller guarantees the bounds of `block`, and `out` holds two registers.
+        unsafe { _mm256_storeu_ps(out.as_mut_ptr().add(half * 8), load_f16x8(block, pos + half * 16)) };
     }
 }
 
-/// One block's share of all columns of `acc`.
+/// Adds one weight block's contribution to every column of `acc`.
 ///
 /// # Safety
-/// `at` plus the columns of `acc` is at most the blocks of `x`, whose width is that of `WORDS`.
+/// Starting at `pos`, `x` has one block per column of `acc`. Its precision matches `INT16`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-pub(super) unsafe fn tiles<const WORDS: bool, const OFFSET: bool>(
-    w: &Unpacked,
-    x: &Columns,
-    at: usize,
+pub(super) unsafe fn accumulate_block<const INT16: bool, const HAS_OFFSET: bool>(
+    w: &UnpackedBlock,
+    x: &QuantizedActivations,
+    pos: usize,
     acc: &mut [f32],
 ) {
-    for (index, acc) in acc.chunks_mut(TILE * PANEL_ROWS).enumerate() {
-        let at = at + index * TILE;
-        // SAFETY: the caller's promise; the tile's columns are the length of `acc`.
+    for (index, acc) in acc.chunks_mut(TILE_COLUMNS * PANEL_ROWS).enumerate() {
+        let pos = pos + index * TILE_COLUMNS;
+        // SAFETY: the caller guarantees the bounds of `x`, and the tile width matches `acc`.
         unsafe {
             match acc.len() / PANEL_ROWS {
-                4 => tile::<4, WORDS, OFFSET>(w, x, at, acc),
-                3 => tile::<3, WORDS, OFFSET>(w, x, at, acc),
-                2 => tile::<2, WORDS, OFFSET>(w, x, at, acc),
-                _ => tile::<1, WORDS, OFFSET>(w, x, at, acc),
+                4 => accumulate_tile::<4, INT16, HAS_OFFSET>(w, x, pos, acc),
+                3 => accumulate_tile::<3, INT16, HAS_OFFSET>(w, x, pos, acc),
+                2 => accumulate_tile::<2, INT16, HAS_OFFSET>(w, x, pos, acc),
+                _ => accumulate_tile::<1, INT16, HAS_OFFSET>(w, x, pos, acc),
             }
         }
     }
 }
 
 /// # Safety
-/// `acc` has `C` columns; the rest as for `tiles`.
+/// See `accumulate_block`. `acc` has `C` columns.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn tile<const C: usize, const WORDS: bool, const OFFSET: bool>(
-    w: &Unpacked,
-    x: &Columns,
-    at: usize,
+unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: bool>(
+    w: &UnpackedBlock,
+    x: &QuantizedActivations,
+    pos: usize,
     acc: &mut [f32],
 ) {
     let mut dots = [[_mm256_setzero_si256(); 2]; C];
-    // SAFETY: the caller's promise.
-    let columns: [*const i8; C] = std::array::from_fn(|column| unsafe { numbers::<WORDS>(x, at + column) });
-    // A count that the compiler cannot see: unrolled, it would add in another order and run out of registers.
-    for step in 0..std::hint::black_box(if WORDS { 2 * STEPS } else { STEPS }) {
-        // SAFETY: `step * VECTOR + 64` is at most the unpacked bytes in use; a block has `step` times four bytes.
+    // SAFETY: the caller upholds this function's contract.
+    let columns: [*const i8; C] = std::array::from_fn(|column| unsafe { activation_ptr::<INT16>(x, pos + column) });
+    // `black_box` prevents unrolling, which would reorder the additions and spill registers.
+    for step in 0..std::hint::black_box(if INT16 { 2 * STEPS_PER_BLOCK } else { STEPS_PER_BLOCK }) {
+        // SAFETY: each step has 64 bytes of unpacked weights and four bytes of activations.
         unsafe {
-            let w = [load(&w.numbers, step * VECTOR), load(&w.numbers, step * VECTOR + 32)];
+            let w = [load(&w.quants, step * VECTOR_BYTES), load(&w.quants, step * VECTOR_BYTES + 32)];
             for (dots, column) in dots.iter_mut().zip(columns) {
-                let x = spread(column, step);
-                dots[0] = multiplied::<WORDS>(dots[0], w[0], x);
-                dots[1] = multiplied::<WORDS>(dots[1], w[1], x);
+                let x = broadcast(column, step);
+                dots[0] = multiply_add::<INT16>(dots[0], w[0], x);
+                dots[1] = multiply_add::<INT16>(dots[1], w[1], x);
             }
         }
     }
     for half in 0..2 {
-        // SAFETY: two registers of scales and of offsets; `acc` has C columns of 16; columns as promised.
+        // SAFETY: scales and offsets fill two registers each. The caller guarantees the bounds of
+        // `acc` and `x`.
         unsafe {
             let scale = _mm256_load_ps(w.scales.as_ptr().add(half * 8));
             let offset = _mm256_load_ps(w.offsets.as_ptr().add(half * 8));
             for (column, dots) in dots.iter().enumerate() {
                 let acc = acc.as_mut_ptr().add(column * PANEL_ROWS + half * 8);
-                let dot = widened::<WORDS>(dots[half]);
-                let mut sum = scaled(dot, *x.scales.get_unchecked(at + column), scale, _mm256_loadu_ps(acc));
-                if OFFSET {
-                    let x_sum = _mm256_set1_ps(*x.sums.get_unchecked(at + column));
+                let dot = widen_sums::<INT16>(dots[half]);
+                let mut sum = scale_add(dot, *x.scales.get_unchecked(pos + column), scale, _mm256_loadu_ps(acc));
+                if HAS_OFFSET {
+                    let x_sum = _mm256_set1_ps(*x.scaled_sums.get_unchecked(pos + column));
                     sum = _mm256_fmadd_ps(offset, x_sum, sum);
                 }
                 _mm256_storeu_ps(acc, sum);
@@ -252,47 +243,48 @@ unsafe fn tile<const C: usize, const WORDS: bool, const OFFSET: bool>(
     }
 }
 
-/// One column: numbers go from memory through registers, sums stay there.
+/// Single-column fast path that keeps unpacked weights and sums in registers.
 ///
 /// # Safety
-/// As for `q4`, with one column.
+/// See `matmul_q4`. `acc` has one column.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn q4_single<const WORDS: bool>(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
-    let parts = if WORDS { 4 } else { 2 };
+unsafe fn matvec_q4<const INT16: bool>(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+    let parts = if INT16 { 4 } else { 2 };
     let mut sums = [_mm256_setzero_ps(); 2];
-    for (index, block) in panel.chunks_exact(Form::Q4.block_bytes()).enumerate() {
+    for (index, block) in panel.chunks_exact(QuantFormat::Q4.block_bytes()).enumerate() {
         prefetch(block);
-        let at = index * x.count + first;
+        let pos = index * x.num_columns + first;
         let mut dots = [[_mm256_setzero_si256(); 2]; 2];
-        for pair in 0..STEPS / 2 {
-            // SAFETY: the caller's promise; a block has 256 packed bytes.
+        for pair in 0..STEPS_PER_BLOCK / 2 {
+            // SAFETY: a block has 256 packed bytes, and the caller guarantees the bounds of `x`.
             unsafe {
-                let x = numbers::<WORDS>(x, at);
-                let x: [__m256i; 4] = std::array::from_fn(|part| spread(x, pair * parts + part % parts));
+                let x = activation_ptr::<INT16>(x, pos);
+                let x: [__m256i; 4] = std::array::from_fn(|part| broadcast(x, pair * parts + part % parts));
                 for (half, dots) in dots.iter_mut().enumerate() {
-                    let w = nibbles::<WORDS>(load(block, pair * VECTOR + half * 32));
+                    let w = unpack_nibbles::<INT16>(load(block, pair * VECTOR_BYTES + half * 32));
                     for part in 0..parts {
-                        dots[part % 2] = multiplied::<WORDS>(dots[part % 2], w[part], x[part]);
+                        dots[part % 2] = multiply_add::<INT16>(dots[part % 2], w[part], x[part]);
                     }
                 }
             }
         }
-        // SAFETY: the caller's promise; scales and offsets follow the numbers.
+        // SAFETY: scales and offsets follow the quants, and the caller guarantees the bounds of
+        // `x`.
         unsafe {
-            let (x_scale, x_sum) = (*x.scales.get_unchecked(at), _mm256_set1_ps(*x.sums.get_unchecked(at)));
+            let (x_scale, x_sum) = (*x.scales.get_unchecked(pos), _mm256_set1_ps(*x.scaled_sums.get_unchecked(pos)));
             for half in 0..2 {
                 let [even, odd] = dots[half];
-                let dot = if WORDS { _mm256_add_epi32(even, odd) } else { _mm256_add_epi16(even, odd) };
-                let scale = halves(block, Q4_NUMBERS + half * 16);
-                let sum = scaled(widened::<WORDS>(dot), x_scale, scale, sums[half]);
-                let offset = halves(block, Q4_NUMBERS + 2 * PANEL_ROWS + half * 16);
+                let dot = if INT16 { _mm256_add_epi32(even, odd) } else { _mm256_add_epi16(even, odd) };
+                let scale = load_f16x8(block, Q4_QUANT_BYTES + half * 16);
+                let sum = scale_add(widen_sums::<INT16>(dot), x_scale, scale, sums[half]);
+                let offset = load_f16x8(block, Q4_QUANT_BYTES + 2 * PANEL_ROWS + half * 16);
                 sums[half] = _mm256_fmadd_ps(offset, x_sum, sum);
             }
         }
     }
     for (half, sum) in sums.iter().enumerate() {
-        // SAFETY: `acc` has 16 places.
+        // SAFETY: `acc` has 16 elements.
         unsafe { _mm256_storeu_ps(acc.as_mut_ptr().add(half * 8), *sum) };
     }
 }

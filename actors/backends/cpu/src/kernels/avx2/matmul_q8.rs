@@ -1,124 +1,120 @@
-//! Eight-bit weights on AVX2.
+//! AVX2 matmul for Q8 weights.
 //!
-//! For eight-bit activations weights are multiplied as magnitudes, with the sign moved to the activation; for
-//! sixteen-bit ones they are widened first. Called by the table of kernels. Pure.
+//! With i8 activations, each weight's sign moves to the activation because `vpmaddubsw` needs one
+//! unsigned operand. With i16 activations, weights are widened first.
 
 use std::arch::x86_64::*;
 
-use super::super::Columns;
+use super::super::QuantizedActivations;
 use super::super::prefetch;
-use super::matmul_q4::STEPS;
-use super::matmul_q4::TILE;
-use super::matmul_q4::Unpacked;
-use super::matmul_q4::halves;
+use super::matmul_q4::STEPS_PER_BLOCK;
+use super::matmul_q4::TILE_COLUMNS;
+use super::matmul_q4::UnpackedBlock;
+use super::matmul_q4::load_f16x8;
 use super::matmul_q4::load;
-use super::matmul_q4::multiplied;
-use super::matmul_q4::numbers;
-use super::matmul_q4::scaled;
-use super::matmul_q4::spread;
+use super::matmul_q4::multiply_add;
+use super::matmul_q4::activation_ptr;
+use super::matmul_q4::scale_add;
+use super::matmul_q4::broadcast;
 use super::matmul_q4::store;
-use super::matmul_q4::tiles;
-use super::matmul_q4::widen;
-use crate::repack::Form;
+use super::matmul_q4::accumulate_block;
+use super::matmul_q4::load_f16x16;
+use crate::repack::QuantFormat;
 use crate::repack::PANEL_ROWS;
-use crate::repack::Q8_NUMBERS;
-use crate::repack::VECTOR;
+use crate::repack::Q8_QUANT_BYTES;
+use crate::repack::VECTOR_BYTES;
 
-/// 32 eight-bit weights as two registers of words: even bytes, odd bytes.
+/// Sign-extends 32 weights into two registers: even bytes, then odd bytes.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-fn words(bytes: __m256i) -> [__m256i; 2] {
+fn widen_to_i16(bytes: __m256i) -> [__m256i; 2] {
     [_mm256_srai_epi16::<8>(_mm256_slli_epi16::<8>(bytes)), _mm256_srai_epi16::<8>(bytes)]
 }
 
-/// Eight-bit weights by sixteen-bit activations.
-///
 /// # Safety
-/// See `Kernels::panel`, which checks all bounds; the columns are of words.
+/// The bounds checked by `Kernels::matmul_panel` hold, and `x` has `Int16` precision.
 #[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn q8_words(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+pub(super) unsafe fn matmul_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     if acc.len() == PANEL_ROWS {
-        // SAFETY: the caller's promise.
-        return unsafe { q8_words_single(panel, x, first, acc) };
+        // SAFETY: the caller upholds this function's contract.
+        return unsafe { matvec_q8_i16(panel, x, first, acc) };
     }
     acc.fill(0.0);
-    let mut w = Unpacked { numbers: [0; _], scales: [0.0; _], offsets: [0.0; _] };
-    for (index, block) in panel.chunks_exact(Form::Q8.block_bytes()).enumerate() {
+    let mut w = UnpackedBlock { quants: [0; _], scales: [0.0; _], offsets: [0.0; _] };
+    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
         prefetch(block);
-        for step in 0..STEPS {
+        for step in 0..STEPS_PER_BLOCK {
             for half in 0..2 {
-                // SAFETY: a block has 512 bytes of numbers, which become 1,024.
+                // SAFETY: a block has 512 bytes of quants, which widen to 1,024.
                 unsafe {
-                    let [even, odd] = words(load(block, step * VECTOR + half * 32));
-                    store(&mut w.numbers, 2 * step * VECTOR + half * 32, even);
-                    store(&mut w.numbers, (2 * step + 1) * VECTOR + half * 32, odd);
+                    let [even, odd] = widen_to_i16(load(block, step * VECTOR_BYTES + half * 32));
+                    store(&mut w.quants, 2 * step * VECTOR_BYTES + half * 32, even);
+                    store(&mut w.quants, (2 * step + 1) * VECTOR_BYTES + half * 32, odd);
                 }
             }
         }
-        // SAFETY: scales follow the numbers; the columns are as promised.
+        // SAFETY: scales follow the quants, and the caller guarantees the bounds of `x`.
         unsafe {
-            widen(block, Q8_NUMBERS, &mut w.scales);
-            tiles::<true, false>(&w, x, index * x.count + first, acc);
+            load_f16x16(block, Q8_QUANT_BYTES, &mut w.scales);
+            accumulate_block::<true, false>(&w, x, index * x.num_columns + first, acc);
         }
     }
 }
 
 /// # Safety
-/// As for `q8_words`, with one column.
+/// See `matmul_q8_i16`. `acc` has one column.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn q8_words_single(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+unsafe fn matvec_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     let mut sums = [_mm256_setzero_ps(); 2];
-    for (index, block) in panel.chunks_exact(Form::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
         prefetch(block);
-        let at = index * x.count + first;
+        let pos = index * x.num_columns + first;
         let mut dots = [[_mm256_setzero_si256(); 2]; 2];
-        for step in 0..STEPS {
-            // SAFETY: the caller's promise; a block has 512 bytes of numbers.
+        for step in 0..STEPS_PER_BLOCK {
+            // SAFETY: a block has 512 bytes of quants, and the caller guarantees the bounds of `x`.
             unsafe {
-                let column = numbers::<true>(x, at);
-                let x = [spread(column, 2 * step), spread(column, 2 * step + 1)];
+                let column = activation_ptr::<true>(x, pos);
+                let x = [broadcast(column, 2 * step), broadcast(column, 2 * step + 1)];
                 for (half, dots) in dots.iter_mut().enumerate() {
-                    let w = words(load(block, step * VECTOR + half * 32));
-                    dots[0] = multiplied::<true>(dots[0], w[0], x[0]);
-                    dots[1] = multiplied::<true>(dots[1], w[1], x[1]);
+                    let w = widen_to_i16(load(block, step * VECTOR_BYTES + half * 32));
+                    dots[0] = multiply_add::<true>(dots[0], w[0], x[0]);
+                    dots[1] = multiply_add::<true>(dots[1], w[1], x[1]);
                 }
             }
         }
         for half in 0..2 {
             let dot = _mm256_add_epi32(dots[half][0], dots[half][1]);
-            // SAFETY: the caller's promise; scales follow the numbers.
+            // SAFETY: scales follow the quants, and the caller guarantees the bounds of `x`.
             unsafe {
-                let scale = halves(block, Q8_NUMBERS + half * 16);
-                sums[half] = scaled(dot, *x.scales.get_unchecked(at), scale, sums[half]);
+                let scale = load_f16x8(block, Q8_QUANT_BYTES + half * 16);
+                sums[half] = scale_add(dot, *x.scales.get_unchecked(pos), scale, sums[half]);
             }
         }
     }
     for (half, sum) in sums.iter().enumerate() {
-        // SAFETY: `acc` has 16 places.
+        // SAFETY: `acc` has 16 elements.
         unsafe { _mm256_storeu_ps(acc.as_mut_ptr().add(half * 8), *sum) };
     }
 }
 
-/// Eight-bit weights by eight-bit activations.
-///
 /// # Safety
-/// See `Kernels::panel`, which checks all bounds; the columns are of bytes.
+/// The bounds checked by `Kernels::matmul_panel` hold, and `x` has `Int8` precision.
 #[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn q8_bytes(panel: &[u8], x: &Columns, first: usize, acc: &mut [f32]) {
+pub(super) unsafe fn matmul_q8_i8(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(Form::Q8.block_bytes()).enumerate() {
+    for (index, block) in panel.chunks_exact(QuantFormat::Q8.block_bytes()).enumerate() {
         prefetch(block);
-        let at = index * x.count + first;
-        for (tile, acc) in acc.chunks_mut(TILE * PANEL_ROWS).enumerate() {
-            let at = at + tile * TILE;
-            // SAFETY: the caller's promise; the tile's columns are the length of `acc`.
+        let pos = index * x.num_columns + first;
+        for (tile, acc) in acc.chunks_mut(TILE_COLUMNS * PANEL_ROWS).enumerate() {
+            let pos = pos + tile * TILE_COLUMNS;
+            // SAFETY: the caller guarantees the bounds of `x`, and the tile width matches `acc`.
             unsafe {
                 match acc.len() / PANEL_ROWS {
-                    4 => q8_bytes_tile::<4>(block, x, at, acc),
-                    3 => q8_bytes_tile::<3>(block, x, at, acc),
-                    2 => q8_bytes_tile::<2>(block, x, at, acc),
-                    _ => q8_bytes_tile::<1>(block, x, at, acc),
+                    4 => accumulate_tile_i8::<4>(block, x, pos, acc),
+                    3 => accumulate_tile_i8::<3>(block, x, pos, acc),
+                    2 => accumulate_tile_i8::<2>(block, x, pos, acc),
+                    _ => accumulate_tile_i8::<1>(block, x, pos, acc),
                 }
             }
         }
@@ -126,19 +122,19 @@ pub(super) unsafe fn q8_bytes(panel: &[u8], x: &Columns, first: usize, acc: &mut
 }
 
 /// # Safety
-/// `acc` has `C` columns and `at + C <= x.bytes.len()`; `block` is one panel block.
+/// `acc` has `C` columns, `pos + C <= x.quants_i8.len()`, and `block` is one panel block.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn q8_bytes_tile<const C: usize>(block: &[u8], x: &Columns, at: usize, acc: &mut [f32]) {
+unsafe fn accumulate_tile_i8<const C: usize>(block: &[u8], x: &QuantizedActivations, pos: usize, acc: &mut [f32]) {
     let ones = _mm256_set1_epi16(1);
     let mut dots = [[_mm256_setzero_si256(); 2]; C];
-    for step in 0..std::hint::black_box(STEPS) {
-        // SAFETY: a block has 512 bytes of numbers; columns as promised.
+    for step in 0..std::hint::black_box(STEPS_PER_BLOCK) {
+        // SAFETY: a block has 512 bytes of quants, and the caller guarantees the bounds of `x`.
         unsafe {
-            let w = [load(block, step * VECTOR), load(block, step * VECTOR + 32)];
+            let w = [load(block, step * VECTOR_BYTES), load(block, step * VECTOR_BYTES + 32)];
             let magnitude = w.map(|w| _mm256_abs_epi8(w));
             for (column, dots) in dots.iter_mut().enumerate() {
-                let x = spread(numbers::<false>(x, at + column), step);
+                let x = broadcast(activation_ptr::<false>(x, pos + column), step);
                 for half in 0..2 {
                     // |w| is at most 128 and x at most 127: two products fit 16 bits.
                     let pairs = _mm256_maddubs_epi16(magnitude[half], _mm256_sign_epi8(x, w[half]));
@@ -148,12 +144,12 @@ unsafe fn q8_bytes_tile<const C: usize>(block: &[u8], x: &Columns, at: usize, ac
         }
     }
     for half in 0..2 {
-        // SAFETY: scales follow the numbers; `acc` has C columns of 16; columns as promised.
+        // SAFETY: scales follow the quants, and the caller guarantees the bounds of `acc` and `x`.
         unsafe {
-            let scale = halves(block, Q8_NUMBERS + half * 16);
+            let scale = load_f16x8(block, Q8_QUANT_BYTES + half * 16);
             for (column, dots) in dots.iter().enumerate() {
                 let acc = acc.as_mut_ptr().add(column * PANEL_ROWS + half * 8);
-                let sum = scaled(dots[half], *x.scales.get_unchecked(at + column), scale, _mm256_loadu_ps(acc));
+                let sum = scale_add(dots[half], *x.scales.get_unchecked(pos + column), scale, _mm256_loadu_ps(acc));
                 _mm256_storeu_ps(acc, sum);
             }
         }
