@@ -118,7 +118,8 @@ fn byte_token_tables() -> &'static ([u8; 256], [u8; 256]) {
     TABLES.get_or_init(|| {
         let visible = |byte: &u8| matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff);
         let all = || 0..=u8::MAX;
-        let (mut tokens, mut bytes) = ([0; 256], [0; 256]);
+        let mut tokens = [0; 256];
+        let mut bytes = [0; 256];
         let numbered = (0..=u8::MAX).zip(all().filter(visible).chain(all().filter(|byte| !visible(byte))));
         for (token, byte) in numbered {
             tokens[usize::from(byte)] = token;

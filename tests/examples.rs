@@ -211,7 +211,8 @@ async fn custom_scorer_determines_routing() {
     let simulated = ["--engine", "simulated", "--workers", "1"];
     let roles = ["--role", "gateway", "--role", "worker", "--label", "power=grid"];
     let gateway = spawn_server(starling, dir.path(), &[&up[..], &roles, &simulated].concat()).await;
-    let (seed, key) = (gateway.field("node"), "grid/cluster.key");
+    let seed = gateway.field("node");
+    let key = "grid/cluster.key";
     let join = ["join", seed, "--key-file", key, "--name", "sun", "--data-dir", "sun", "--label", "power=sun"];
     let _sun = spawn_server(starling, dir.path(), &[&join[..], &simulated].concat()).await;
     let _router = spawn_server(&example_path("custom_scorer"), dir.path(), &[seed, key]).await;

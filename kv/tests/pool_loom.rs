@@ -48,7 +48,8 @@ fn count(counts: &mut BTreeMap<u32, u32>, slots: Vec<BlockSlot>) {
 #[test]
 fn concurrent_releases_are_delivered_exactly_once() {
     loom::model(|| {
-        let (queue, wake) = (Arc::new(ReleaseQueue::default()), Arc::new(Notify::new()));
+        let queue = Arc::new(ReleaseQueue::default());
+        let wake = Arc::new(Notify::new());
         let pin = |slots: &[u32]| PinGuard {
             slots: slots.iter().copied().map(BlockSlot).collect(),
             queue: queue.clone(),
@@ -71,7 +72,8 @@ fn concurrent_releases_are_delivered_exactly_once() {
 #[test]
 fn release_never_loses_a_wakeup() {
     loom::model(|| {
-        let (queue, wake) = (Arc::new(ReleaseQueue::default()), Arc::new(Notify::new()));
+        let queue = Arc::new(ReleaseQueue::default());
+        let wake = Arc::new(Notify::new());
         let pin = PinGuard { slots: vec![BlockSlot(3)], queue: queue.clone(), wake: wake.clone() };
         let releaser = thread::spawn(move || drop(pin));
         // Poll before sleeping, as the engine thread does after each step.

@@ -165,7 +165,9 @@ async fn fan_out<T: DeserializeOwned>(
     body: Bytes,
 ) -> (Vec<(NodeId, T)>, Vec<NodeFailure>) {
     let call_node = |node: NodeId| {
-        let (mesh, op, body) = (mesh.clone(), op.to_owned(), body.clone());
+        let mesh = mesh.clone();
+        let op = op.to_owned();
+        let body = body.clone();
         async move {
             let response = mesh.call(&node, &op, body, CALL_TIMEOUT).await.and_then(|bytes| {
                 rmp_serde::from_slice(&bytes).map_err(|error| RpcError::new(RpcErrorKind::Internal, error.to_string()))
@@ -178,7 +180,8 @@ async fn fan_out<T: DeserializeOwned>(
     };
     let responses: Vec<_> =
         futures::stream::iter(nodes.into_iter().map(call_node)).buffer_unordered(MAX_CONCURRENT_CALLS).collect().await;
-    let (mut successes, mut missing) = (Vec::new(), Vec::new());
+    let mut successes = Vec::new();
+    let mut missing = Vec::new();
     for response in responses {
         match response {
             Ok(success) => successes.push(success),

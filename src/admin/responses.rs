@@ -385,7 +385,8 @@ mod tests {
 
     #[test]
     fn node_json_has_stable_keys_and_order() {
-        let (local_node, conflict) = (NodeId::new("a").unwrap(), Some("10.0.0.9:7400".parse().unwrap()));
+        let local_node = NodeId::new("a").unwrap();
+        let conflict = Some("10.0.0.9:7400".parse().unwrap());
         let rows = node_rows(&snapshot(), &local_node, conflict);
         assert_eq!(rows[1].name_conflict, None, "the conflict applies only to the local node");
         let text = serde_json::to_string(&rows[0]).unwrap();

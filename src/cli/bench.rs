@@ -265,7 +265,8 @@ impl ReplayArgs {
     }
 
     fn run_sweep(&self, sweep: &Sweep<'_>) -> Result<Vec<SweepPoint>, CliError> {
-        let (workers, gateways) = (sweep.base.workers, sweep.base.gateways);
+        let workers = sweep.base.workers;
+        let gateways = sweep.base.gateways;
         let total = sweep.trace.len();
         let mut capacity = 0.0;
         let load_levels: Vec<ArrivalMode> = if !self.concurrency.is_empty() {
@@ -314,7 +315,9 @@ impl ReplayArgs {
 
 /// Returns a callback that prints progress every 500 ms if standard error is a terminal.
 fn progress_reporter(name: &str, total: usize) -> impl FnMut(usize, Duration) + use<> {
-    let (name, is_terminal, mut last_update) = (name.to_owned(), std::io::stderr().is_terminal(), Instant::now());
+    let name = name.to_owned();
+    let is_terminal = std::io::stderr().is_terminal();
+    let mut last_update = Instant::now();
     move |finished, now| {
         if is_terminal && last_update.elapsed() >= Duration::from_millis(500) {
             last_update = Instant::now();

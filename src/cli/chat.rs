@@ -228,7 +228,8 @@ impl ChatSession {
             return Err(CliError::Failed(error.message));
         }
         if let Some(usage) = event.usage {
-            (stats.prompt_tokens, stats.output_tokens) = (usage.prompt_tokens, usage.completion_tokens);
+            stats.prompt_tokens = usage.prompt_tokens;
+            stats.output_tokens = usage.completion_tokens;
         }
         for choice in event.choices {
             let Some(content) = choice.delta.content.filter(|content| !content.is_empty()) else { continue };

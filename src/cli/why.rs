@@ -179,7 +179,9 @@ mod tests {
             reading_ms: 0,
         };
         assert_eq!(format_kv_source(&source), "prefix pulled from a/0 (93 blocks)");
-        (source.host, source.disk, source.reading_ms) = (20, 40, 61);
+        source.host = 20;
+        source.disk = 40;
+        source.reading_ms = 61;
         assert_eq!(
             format_kv_source(&source),
             "prefix pulled from a/0 (93 blocks, 20 from host memory and 40 from disk, read in 61 ms)"

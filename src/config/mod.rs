@@ -505,7 +505,8 @@ mod tests {
     fn remote_engine_requires_url_and_tokenizer() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_str().unwrap();
-        let (vllm, url) = (("engine", "vllm"), ("engine-url", "http://127.0.0.1:8001"));
+        let vllm = ("engine", "vllm");
+        let url = ("engine-url", "http://127.0.0.1:8001");
         let config = parse_config(false, &[vllm, url, ("model", path)]).unwrap();
         assert_eq!((config.workers, config.engine_options.kv_events_disabled), (1, true));
         assert_eq!(config.remote_engine.unwrap().url.to_string(), "http://127.0.0.1:8001");

@@ -157,7 +157,8 @@ impl SettingsParser<'_> {
         let pairs = text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
         let pair = |pair: &str| {
             let (key, value) = pair.split_once('=')?;
-            let (key, value) = (key.trim(), value.trim());
+            let key = key.trim();
+            let value = value.trim();
             let valid = !key.is_empty() && key.len() <= MAX_LABEL_BYTES && value.len() <= MAX_LABEL_BYTES;
             valid.then(|| (key.to_owned(), value.to_owned()))
         };

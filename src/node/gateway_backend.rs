@@ -51,12 +51,14 @@ impl Backend for ClusterBackend {
     }
 
     fn wait_until_routable(&self, model: &ModelId) -> BoxFuture<'static, ()> {
-        let (client, model) = (self.client.clone(), model.clone());
+        let client = self.client.clone();
+        let model = model.clone();
         async move { client.wait_for_model(&model).await }.boxed()
     }
 
     fn bundle(&self, card: &ModelCard) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>> {
-        let (client, card) = (self.client.clone(), card.clone());
+        let client = self.client.clone();
+        let card = card.clone();
         async move { client.tokenizer_bundle(&card).await }.boxed()
     }
 

@@ -51,7 +51,9 @@ struct HttpActorArgs {
 
 impl HttpActorArgs {
     async fn bind(&self) -> Result<Gateway, GatewayError> {
-        let (config, backend, render_metrics) = (self.config.clone(), self.backend.clone(), self.render_metrics.clone());
+        let config = self.config.clone();
+        let backend = self.backend.clone();
+        let render_metrics = self.render_metrics.clone();
         if self.serve_api {
             Gateway::bind(config, backend, render_metrics).await
         } else {

@@ -248,11 +248,14 @@ impl Node {
         });
         let policy = config.policy.clone();
         let tiers = tier_options(config, mesh)?;
-        let (queue, sharding) = (config.queue.clone(), config.sharding);
+        let queue = config.queue.clone();
+        let sharding = config.sharding;
         let ucx = UcxConfig { library: config.ucx_lib.clone(), ..UcxConfig::default() };
         let transports = TransportPreference { forced: config.kv_transport, ucx };
-        let (router, has_seeds) = (config.roles.router, !config.seeds.is_empty());
-        let (engine, planner) = (config.engine_options.clone(), config.planner.clone());
+        let router = config.roles.router;
+        let has_seeds = !config.seeds.is_empty();
+        let engine = config.engine_options.clone();
+        let planner = config.planner.clone();
         let options = NodeOptions { worker, router, policy, tiers, engine, transport: transports, queue, partitioning: sharding, planner, expects_peers: has_seeds };
         let actors = timed_step("actors", tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
@@ -360,7 +363,8 @@ async fn start_http(
 ) -> Result<Option<HttpServer>, StartError> {
     let Some(http) = config.http else { return Ok(None) };
     let serve_api = config.roles.gateway;
-    let (client, backend_mesh) = (actors.client().clone(), starling_cluster::mesh::Mesh::clone(mesh));
+    let client = actors.client().clone();
+    let backend_mesh = starling_cluster::mesh::Mesh::clone(mesh);
     let backend: Arc<dyn Backend> = if serve_api {
         Arc::new(ClusterBackend { client, mesh: backend_mesh })
     } else {
@@ -370,7 +374,8 @@ async fn start_http(
     let max_connections = open_file_limit::max_connections(config.limits.max_connections);
     let api_keys = config.api_keys_file.as_deref().map(api_keys_file::read).transpose()?.unwrap_or_default().into();
     let session_header = config.session_header.clone();
-    let (tool_parser, reasoning_parser) = (config.tool_call_parser, config.reasoning_parser);
+    let tool_parser = config.tool_call_parser;
+    let reasoning_parser = config.reasoning_parser;
     let settings = GatewayConfig {
         http,
         drain_timeout_ms,

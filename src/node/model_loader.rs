@@ -80,7 +80,8 @@ pub(crate) async fn load(config: &Config, data_dir: &Path) -> Result<Option<Arc<
         },
     };
     let cpu = CpuOptions { threads: config.threads, kernel: config.kernel, activations: config.activations };
-    let (server, timing) = (config.remote_engine.clone(), config.timing);
+    let server = config.remote_engine.clone();
+    let timing = config.timing;
     let kind = config.engine;
     let loading = tokio::task::spawn_blocking(move || -> Result<Arc<dyn LoadedModel>, LoadError> {
         match &server {

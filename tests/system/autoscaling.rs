@@ -61,7 +61,8 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
     let decode_args = ["--worker-role", "decode", "--workers", "3"];
     let decode_node = cluster.join("decode-node", &[&frontend.address], &[&common[..], &decode_args].concat()).await;
     frontend.model.clone_from(&prefill_node.model);
-    let (model, replicas) = (frontend.model.clone(), |role: &'static str| replica_count(&cluster, &frontend, role));
+    let model = frontend.model.clone();
+    let replicas = |role: &'static str| replica_count(&cluster, &frontend, role);
     wait_until("the planner sees all workers", PLANNER_TIMEOUT, async || replicas("prefill").await == 1 && replicas("decode").await == 3).await;
     // Long uncached prompts with short outputs.
     let prefill_heavy = |client_index: usize, request_index: usize| fixed_length_request(&model, &format!("{client_index} {request_index} {}", "of the sea ".repeat(90)), 2);
@@ -85,7 +86,8 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
 
 /// Creates a hook that saves its input atomically. Returns the script and output paths.
 fn write_hook_script(cluster: &Cluster, name: &str) -> (PathBuf, PathBuf) {
-    let (path, out) = (cluster.path().join(format!("{name}.sh")), cluster.path().join(format!("{name}.json")));
+    let path = cluster.path().join(format!("{name}.sh"));
+    let out = cluster.path().join(format!("{name}.json"));
     let text = format!("#!/bin/sh\ncat > {0}.new && mv {0}.new {0}\necho invoked >&2\n", out.display());
     std::fs::write(&path, text).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -100,7 +102,8 @@ fn read_hook_payload(files: &[PathBuf]) -> Option<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     let cluster = Cluster::new().await;
-    let ((one_hook, one_file), (two_hook, two_file)) = (write_hook_script(&cluster, "one"), write_hook_script(&cluster, "two"));
+    let (one_hook, one_file) = write_hook_script(&cluster, "one");
+    let (two_hook, two_file) = write_hook_script(&cluster, "two");
     let files = [one_file, two_file];
     let args_with_hook = |hook: &PathBuf| {
         let hook_args = ["--planner-max-replicas", "2", "--planner-hook", hook.to_str().unwrap()].map(str::to_owned);

@@ -26,12 +26,15 @@ async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_processes_join_in_any_order() {
     let cluster = Cluster::new().await;
-    let (a, b) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
+    let a = format!("127.0.0.1:{}", free_port());
+    let b = format!("127.0.0.1:{}", free_port());
     // Start the workers before either seed is listening.
     let w1 = cluster.launch("w1", &["join", &a, &b], &[]);
     let w2 = cluster.launch("w2", &["join", &b, &a], &["--bind", &b]);
     let gateway = cluster.launch("gw", &["join", &b], &["--role", "router,gateway", "--bind", &a]);
-    let (w1, w2, gateway) = (w1.ready().await, w2.ready().await, gateway.ready().await);
+    let w1 = w1.ready().await;
+    let w2 = w2.ready().await;
+    let gateway = gateway.ready().await;
     for node in [&w1, &w2, &gateway] {
         let converged = async || sees_all_alive(&cluster, node, &["w1", "w2", "gw"]).await;
         let elapsed = wait_until("every node sees every node", WAIT_TIMEOUT, converged).await;
@@ -77,10 +80,8 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
         let indexed = async || gateway.metric("starling_index_blocks", "").await * 16.0 >= prompt as f64 * 0.8;
         wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
     }
-    let (a, b) = (
-        w1.metric("starling_worker_tokens_prefilled_total", "").await,
-        w2.metric("starling_worker_tokens_prefilled_total", "").await,
-    );
+    let a = w1.metric("starling_worker_tokens_prefilled_total", "").await;
+    let b = w2.metric("starling_worker_tokens_prefilled_total", "").await;
     assert!(a == 0.0 || b == 0.0, "one worker should do all prefill, got {a} and {b} tokens");
 }
 

@@ -86,7 +86,8 @@ fn median(mut times: Vec<Duration>) -> Duration {
 async fn run_streams(gateway: &Node, bodies: &[Value], victim: Option<(&mut Node, usize)>) -> (Vec<RecordedStream>, Instant) {
     let mut readers = Vec::new();
     for body in bodies {
-        let (events, chunk_count) = (gateway.stream(body).await, Arc::new(AtomicUsize::new(0)));
+        let events = gateway.stream(body).await;
+        let chunk_count = Arc::new(AtomicUsize::new(0));
         readers.push((chunk_count.clone(), tokio::spawn(RecordedStream::record(events, chunk_count))));
     }
     let mut killed_at = Instant::now();
@@ -114,7 +115,8 @@ fn assert_same_outputs(interrupted: &[RecordedStream], baseline: &[RecordedStrea
 
 /// Sets the role of a node's first worker and waits until `observer` sees it.
 async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &Node) {
-    let (worker, key) = (format!("{name}/0"), cluster.key_path());
+    let worker = format!("{name}/0");
+    let key = cluster.key_path();
     let node_args = ["--node", &observer.address, "--key-file", key.to_str().unwrap()];
     let output = cluster.run(&[&["role", &worker, role], &node_args[..]].concat()).await;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -200,7 +202,8 @@ async fn report_stalls(gateway: &Node, model: &str, interrupted: &[RecordedStrea
         started.elapsed()
     }));
     let prefill = median(prefills.await);
-    let (added, longest) = (median(added), stalls.iter().max().copied().unwrap_or_default());
+    let added = median(added);
+    let longest = stalls.iter().max().copied().unwrap_or_default();
     eprintln!(
         "after the kill: added stall p50 {added:?}, longest stall {longest:?}; p50 of 8 concurrent prefills {prefill:?}"
     );

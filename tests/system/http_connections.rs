@@ -194,7 +194,8 @@ async fn transient_engine_failure_loses_no_tokens() {
     let key = KeyRing::load(&cluster.key_path()).unwrap();
     let config = ClusterConfig::application("fragile", key).unwrap().seed(&gateway.address);
     let mesh = Mesh::join(ClusterConfig { data_dir: cluster.data_dir("fragile"), ..config }).await.unwrap();
-    let (steps, fails_at) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(u32::MAX)));
+    let steps = Arc::new(AtomicU32::new(0));
+    let fails_at = Arc::new(AtomicU32::new(u32::MAX));
     let shared = (steps.clone(), fails_at.clone());
     let make_backend = move || FailingBackend { steps: shared.0.clone(), fails_at: shared.1.clone() };
     let model = Arc::new(TextModel::new("fragile", make_backend).unwrap());

@@ -68,13 +68,18 @@ struct BackgroundLoad {
 
 impl BackgroundLoad {
     fn start(gateway: &Node, model: &str) -> Self {
-        let (stopped, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+        let stopped = Arc::new(AtomicBool::new(false));
+        let completed = Arc::new(AtomicU32::new(0));
         let mut clients = tokio::task::JoinSet::new();
         let url = gateway.url("/v1/chat/completions");
         for client_index in 0..3 {
-            let (stopped, completed, url, model) = (stopped.clone(), completed.clone(), url.clone(), model.to_owned());
+            let stopped = stopped.clone();
+            let completed = completed.clone();
+            let url = url.clone();
+            let model = model.to_owned();
             clients.spawn(async move {
-                let (mut failures, mut number) = (Vec::new(), 0);
+                let mut failures = Vec::new();
+                let mut number = 0;
                 while !stopped.load(Ordering::Relaxed) {
                     number += 1;
                     let body = fixed_length_request(&model, &format!("{client_index} {number} tell me of the cormorant"), 64);
@@ -122,11 +127,14 @@ async fn assert_excluded(stale_node: StartingNode, cluster: &Cluster, old_key: &
 #[tokio::test(flavor = "multi_thread")]
 async fn key_rotation_under_load_fails_no_request_and_revokes_old_key() {
     let cluster = Cluster::new().await;
-    let (old_key, w1_key, w2_key) = (copy_key_file(&cluster, "old"), copy_key_file(&cluster, "egret"), copy_key_file(&cluster, "stork"));
+    let old_key = copy_key_file(&cluster, "old");
+    let w1_key = copy_key_file(&cluster, "egret");
+    let w2_key = copy_key_file(&cluster, "stork");
     let gateway = cluster.up("heron", &["--role", "router,gateway"]).await;
     let w1 = cluster.join("egret", &[&gateway.address], &["--key-file", path_str(&w1_key)]).await;
     let w2 = cluster.join("stork", &[&gateway.address], &["--key-file", path_str(&w2_key)]).await;
-    let (names, nodes) = (["egret", "heron", "stork"], [&gateway, &w1, &w2]);
+    let names = ["egret", "heron", "stork"];
+    let nodes = [&gateway, &w1, &w2];
     let both_serving = async |cluster: &Cluster| {
         cluster.serving_workers("egret", &gateway).await + cluster.serving_workers("stork", &gateway).await == 2
     };
@@ -201,7 +209,8 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
     let heron = net.start(0, "heron-gateway", &[], &["--role", "router,gateway"]).await;
     let args = ["--served-model-name", "ibis-model", "--key-file", path_str(&egret_key)];
     let egret = net.start(1, "egret-worker", &[0], &args).await;
-    let (names, nodes) = (["egret-worker", "heron-gateway"], [&heron, &egret]);
+    let names = ["egret-worker", "heron-gateway"];
+    let nodes = [&heron, &egret];
     wait_until_ok("membership converges", WAIT_TIMEOUT, || net.observer.check_membership(&nodes, &names)).await;
     let run = async |args: &[&str]| {
         let mut command = vec!["keys"];

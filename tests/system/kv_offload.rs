@@ -139,7 +139,8 @@ async fn producer_freeze_or_kill_during_disk_read_fails_no_request() {
     let fixture = Fixture::new("disk", 4).await;
     let Fixture { frontend, producer, consumer, offloaded, .. } = &fixture;
     for (index, (text, body)) in offloaded.iter().enumerate() {
-        let (url, request) = (frontend.url("/v1/chat/completions"), body.clone());
+        let url = frontend.url("/v1/chat/completions");
+        let request = body.clone();
         let request_task = tokio::spawn(async move { post(&url, &request).await });
         // The sleep varies the timing of the fault.
         tokio::time::sleep(Duration::from_millis(3 * index as u64 * index as u64)).await;

@@ -211,8 +211,10 @@ impl Fixture {
 /// Injects one fault per run, cycling through both workers and all `kinds`.
 async fn run_fault_schedule(topology: Topology, kinds: &[Fault], default_runs: u64) {
     let mut fixture = Fixture::new(topology).await;
-    let (runs, first_seed) = (env_number("STARLING_TRANSFER_FAULTS", default_runs), env_number("STARLING_TRANSFER_SEED", 1));
-    let (mut slowest, mut counts) = ([Duration::ZERO; 2], std::collections::BTreeMap::<String, u32>::new());
+    let runs = env_number("STARLING_TRANSFER_FAULTS", default_runs);
+    let first_seed = env_number("STARLING_TRANSFER_SEED", 1);
+    let mut slowest = [Duration::ZERO; 2];
+    let mut counts = std::collections::BTreeMap::<String, u32>::new();
     for seed in first_seed..first_seed + runs {
         let mut state = seed;
         let worker_index = (seed % 2) as usize;

@@ -169,7 +169,8 @@ async fn node_behind_port_forward_is_reachable_at_its_advertised_address() {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let inner = SocketAddr::from(([127, 0, 0, 1], port));
     let forward = PortForwarder::start(inner).await;
-    let (bind, advertise) = (inner.to_string(), forward.address.to_string());
+    let bind = inner.to_string();
+    let advertise = forward.address.to_string();
     let worker = cluster.join("w", &[&gateway.address], &["--bind", &bind, "--advertise", &advertise]).await;
     assert_eq!(worker.address, advertise);
     wait_until("the worker is serving", WAIT_TIMEOUT, async || cluster.serving_workers("w", &gateway).await == 1).await;

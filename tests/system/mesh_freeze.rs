@@ -19,7 +19,9 @@ const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Sends requests for `duration`, asserts that all succeed and returns the maximum latency.
 async fn assert_serves_for(gateway: &Node, model: &str, duration: Duration) -> Duration {
-    let (started, mut max_latency, mut count) = (Instant::now(), Duration::ZERO, 0);
+    let started = Instant::now();
+    let mut max_latency = Duration::ZERO;
+    let mut count = 0;
     while started.elapsed() < duration {
         let sent_at = Instant::now();
         let (status, body) = gateway.chat(&chat_request(model, &format!("{count} and on"), 4)).await;

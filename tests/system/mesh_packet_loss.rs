@@ -45,7 +45,9 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     let watch = net.observer.watch(&all, &names);
     let started = Instant::now();
     let duration = fault_duration(12, 120);
-    let (mut succeeded, mut failed, mut max_latency) = (0, Failures::default(), Duration::ZERO);
+    let mut succeeded = 0;
+    let mut failed = Failures::default();
+    let mut max_latency = Duration::ZERO;
     while started.elapsed() < duration {
         let sent_at = Instant::now();
         let (status, body) = nodes[0].chat(&chat_request(&nodes[1].model, &format!("{succeeded} in the rain"), 8)).await;

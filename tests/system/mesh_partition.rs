@@ -125,7 +125,8 @@ async fn run_one_way_partition(block_outbound: bool) {
     let suspected = observations.len() - down.len();
     eprintln!("seen suspect or unreachable: {suspected} pairs; down: {down:?}");
     let scenario = if block_outbound { "outbound partition of 1 node in 10" } else { "inbound partition of 1 node in 10" };
-    let (secs, down) = (partition_duration.as_secs(), down.len() as f64);
+    let secs = partition_duration.as_secs();
+    let down = down.len() as f64;
     check_duration(&format!("{scenario}, {secs} s: convergence after healing"), convergence_time, 15.0);
     check_target(&format!("{scenario}, {secs} s: healthy nodes marked down"), down, 0.0);
     check_target(&format!("{scenario}, {secs} s: requests that failed"), failed.len() as f64, 0.0);

@@ -51,7 +51,8 @@ async fn killed_node_rejoins_within_seconds() {
     let [seed, mut w1, w2] = start_nodes(&net).await;
     w1.child.kill().await.unwrap();
     let restarted = net.launch(1, "w1", &[0], &[]);
-    let (observers, address) = ([&seed, &w2], net.host(1).mesh_address());
+    let observers = [&seed, &w2];
+    let address = net.host(1).mesh_address();
     let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &address, 1)).await;
     check_duration("rejoin after a kill and immediate restart", rejoin_time, 3.0);
     let restarted = restarted.ready().await;
@@ -65,7 +66,8 @@ async fn node_marked_down_rejoins_within_seconds() {
     let net = NetworkCluster::new(3).await;
     let [seed, mut w1, w2] = start_nodes(&net).await;
     w1.child.kill().await.unwrap();
-    let (observers, address) = ([&seed, &w2], net.host(1).mesh_address());
+    let observers = [&seed, &w2];
+    let address = net.host(1).mesh_address();
     wait_until_ok("the killed node is marked down", WAIT_TIMEOUT, || net.observer.check_membership(&observers, &["seed", "w2"])).await;
     let restarted = net.launch(1, "w1", &[0], &[]);
     let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, STABLE_PERIOD, || check_rejoined(&net, &observers, "w1", &address, 1)).await;
@@ -138,7 +140,8 @@ async fn node_rejoins_immediately_after_graceful_leave() {
     let [seed, mut w1, w2] = start_nodes(&net).await;
     for old_incarnation in 1..4 {
         terminate(&mut w1).await;
-        let (observers, address) = ([&seed, &w2], net.host(1).mesh_address());
+        let observers = [&seed, &w2];
+        let address = net.host(1).mesh_address();
         let launched = net.launch(1, "w1", &[0], &[]);
         let stable_period = Duration::from_secs(1);
         let rejoin_time = wait_until_stable("the node rejoins", WAIT_TIMEOUT, stable_period, || check_rejoined(&net, &observers, "w1", &address, old_incarnation)).await;

@@ -48,7 +48,8 @@ async fn link_failure_does_not_trigger_index_resync() {
     };
     send_request("the sea and the moon ").await;
     wait_until("the blocks are indexed", WAIT_TIMEOUT, async || blocks().await > 0.0).await;
-    let (before, resyncs) = (blocks().await, gateway.metric("starling_index_resyncs_total", "").await);
+    let before = blocks().await;
+    let resyncs = gateway.metric("starling_index_resyncs_total", "").await;
     let key = cluster.key_path();
     let args = ["debug", "panic", "links/w1", "--node", &gateway.address, "--key-file", key.to_str().unwrap()];
     let out = cluster.run(&args).await;

@@ -183,7 +183,8 @@ async fn worker_churn_leaks_no_actors_or_file_descriptors() {
         let rows = listing["actors"].as_array().unwrap();
         rows.iter().filter(|row| !row["path"].as_str().unwrap().contains("client")).count()
     };
-    let (files, before) = (open_files(), actors().await);
+    let files = open_files();
+    let before = actors().await;
     for round in 0..6 {
         let names: Vec<String> = (0..4).map(|n| format!("w{round}-{n}")).collect();
         let starts = names.iter().map(async |name| cluster.join(name, &[&gateway.address], &[]).await);

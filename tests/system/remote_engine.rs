@@ -25,7 +25,8 @@ struct Fixture {
 }
 
 fn engine_flags(server: &FakeEngine) -> Vec<String> {
-    let (events, replay) = (format!("tcp://{}", server.events), format!("tcp://{}", server.replay));
+    let events = format!("tcp://{}", server.events);
+    let replay = format!("tcp://{}", server.replay);
     let model: PathBuf = model_path();
     let model = model.to_str().unwrap();
     let flags =
@@ -92,7 +93,8 @@ async fn stream_fails_over_when_remote_engine_dies() {
     let mut request = fixture.completion_request(&prompt(1, 40), 60);
     request["stream_options"] = json!({"include_usage": true});
     let mut events = open_stream(&fixture.url(), &request).await;
-    let (mut text, mut usage) = (String::new(), Value::Null);
+    let mut text = String::new();
+    let mut usage = Value::Null;
     let mut finish = None;
     let mut killed = None;
     while let Some(data) = events.next().await {

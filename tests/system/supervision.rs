@@ -40,7 +40,8 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
     assert!(!rows.is_empty());
     let mut kinds: Vec<String> = Vec::new();
     for row in rows {
-        let (path, kind) = (row["path"].as_str().unwrap().to_owned(), row["kind"].as_str().unwrap().to_owned());
+        let path = row["path"].as_str().unwrap().to_owned();
+        let kind = row["kind"].as_str().unwrap().to_owned();
         // Test one actor of each kind. Supervisors have their own tests, and the CLI's link has
         // already closed.
         if kind == "supervisor" || kinds.contains(&kind) || path.contains("client") {

@@ -113,7 +113,9 @@ impl<'a> HubClient<'a> {
     }
 
     async fn send(&self, revision: &str, file: &str, params: &RequestParams) -> Result<Response, HubError> {
-        let (hub, repo, revision) = (&self.options.endpoint, self.model.repo(), revision.replace('/', "%2F"));
+        let hub = &self.options.endpoint;
+        let repo = self.model.repo();
+        let revision = revision.replace('/', "%2F");
         let initial_url = Url::parse(&format!("{hub}/{repo}/resolve/{revision}/{file}"));
         let initial_url = initial_url.map_err(|error| self.unreachable_error(error.to_string()))?;
         let mut url = initial_url.clone();
@@ -141,7 +143,8 @@ impl<'a> HubClient<'a> {
     /// Maps error statuses to `HubError`. A plain 404 passes through, because files may be
     /// optional.
     fn check_status(&self, response: Response) -> Result<Response, HubError> {
-        let (model, hub) = (self.model.clone(), self.options.endpoint.clone());
+        let model = self.model.clone();
+        let hub = self.options.endpoint.clone();
         let code = header(response.headers(), "x-error-code").unwrap_or_default();
         match (response.status(), code.as_str()) {
             (_, "GatedRepo") => Err(HubError::Gated { model, hub }),
@@ -162,7 +165,8 @@ impl<'a> HubClient<'a> {
     }
 
     fn unexpected_response(&self, reason: &str) -> HubError {
-        let (model, hub) = (self.model.clone(), self.options.endpoint.clone());
+        let model = self.model.clone();
+        let hub = self.options.endpoint.clone();
         HubError::UnexpectedResponse { model, hub, reason: reason.to_owned() }
     }
 
@@ -173,7 +177,8 @@ impl<'a> HubClient<'a> {
 }
 
 fn unreachable_error(options: &HubOptions, model: &HubModel, reason: String) -> HubError {
-    let (hub, cache) = (options.endpoint.clone(), options.cache.clone());
+    let hub = options.endpoint.clone();
+    let cache = options.cache.clone();
     HubError::Unreachable { model: model.clone(), hub, reason, cache }
 }
 

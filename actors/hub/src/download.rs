@@ -61,7 +61,8 @@ pub(super) async fn download_file(
         let verified = download_and_verify(fetch, file, remote, &partial, on_progress).await?;
         // A leftover partial file may be corrupt, so retry once from the start.
         if !verified && !download_and_verify(fetch, file, remote, &partial, on_progress).await? {
-            let (model, digest) = (fetch.client.model.clone(), remote.digest.clone());
+            let model = fetch.client.model.clone();
+            let digest = remote.digest.clone();
             return Err(HubError::Checksum { model, file: file.to_owned(), digest });
         }
         fs::rename(&partial, &blob).map_err(io_error(&blob))?;
@@ -81,7 +82,8 @@ async fn lock_blob(fetch: &SnapshotDownload<'_>, remote: &RemoteFile, partial: &
     fs::create_dir_all(dir).map_err(io_error(dir))?;
     let file = File::options().create(true).append(true).open(&path).map_err(io_error(&path))?;
     let size = || fs::metadata(partial).map_or(0, |partial| partial.len());
-    let (mut last_size, mut last_progress) = (size(), Instant::now());
+    let mut last_size = size();
+    let mut last_progress = Instant::now();
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
@@ -89,7 +91,8 @@ async fn lock_blob(fetch: &SnapshotDownload<'_>, remote: &RemoteFile, partial: &
             Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
         }
         if size() != last_size {
-            (last_size, last_progress) = (size(), Instant::now());
+            last_size = size();
+            last_progress = Instant::now();
         }
         if last_progress.elapsed() > fetch.client.options.read_timeout {
             let message = "locked by another process whose download has stalled";
@@ -145,7 +148,8 @@ impl PartialFile {
     fn restart(&mut self, remote: &RemoteFile) -> Result<(), HubError> {
         let truncated = self.file.set_len(0).and_then(|()| self.file.seek(SeekFrom::Start(0)));
         truncated.map_err(io_error(&self.path))?;
-        (self.bytes, self.hasher) = (0, new_hasher(remote));
+        self.bytes = 0;
+        self.hasher = new_hasher(remote);
         Ok(())
     }
 }
@@ -225,6 +229,7 @@ fn check_disk_space(fetch: &SnapshotDownload<'_>, file: &str, bytes: u64) -> Res
 }
 
 fn disk_full(fetch: &SnapshotDownload<'_>, file: &str, bytes: u64) -> HubError {
-    let (model, cache) = (fetch.client.model.clone(), fetch.client.options.cache.clone());
+    let model = fetch.client.model.clone();
+    let cache = fetch.client.options.cache.clone();
     HubError::DiskFull { model, file: file.to_owned(), bytes, cache }
 }

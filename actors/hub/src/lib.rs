@@ -275,7 +275,8 @@ impl SnapshotDownload<'_> {
     async fn download_files(&self, files: Vec<(String, RemoteFile)>, on_progress: &mut (dyn FnMut(f32) + Send)) -> Result<(), HubError> {
         let total: u64 = files.iter().map(|(_, remote)| remote.size).sum();
         if total > 10_000_000 {
-            let (model, cache) = (self.client.model, self.repo_cache.path());
+            let model = self.client.model;
+            let cache = self.repo_cache.path();
             tracing::info!(%model, mb = total / 1_000_000, cache = %cache.display(), "downloading model");
         }
         let mut done_bytes = 0;

@@ -132,13 +132,14 @@ async fn store(State(repo): State<Arc<MockRepo>>, method: Method, headers: Heade
 
 impl MockHub {
     async fn new(mut repo: MockRepo) -> Self {
-        let (hub_listener, store_listener) =
-            (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let hub_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let store_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", hub_listener.local_addr().unwrap());
         repo.store_url = format!("http://{}", store_listener.local_addr().unwrap());
         let repo = Arc::new(repo);
         let mut servers = JoinSet::new();
-        let (hub, store) = (axum::Router::new().fallback(hub), axum::Router::new().fallback(store));
+        let hub = axum::Router::new().fallback(hub);
+        let store = axum::Router::new().fallback(store);
         servers.spawn(axum::serve(hub_listener, hub.with_state(repo.clone())).into_future());
         servers.spawn(axum::serve(store_listener, store.with_state(repo.clone())).into_future());
         Self { repo, endpoint, cache: tempfile::tempdir().unwrap(), _servers: servers }

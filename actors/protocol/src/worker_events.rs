@@ -143,7 +143,8 @@ mod tests {
     fn snapshot_part_fits_in_one_frame() {
         let blocks = (0..SNAPSHOT_PART_BLOCKS as u128).map(|index| (Some(BlockHash(!index)), BlockHash(index << 64))).collect();
         let worker = WorkerId { node: NodeId::new(&"n".repeat(48)).expect("name"), index: u16::MAX };
-        let (incarnation, tier) = (Incarnation(u64::MAX), Tier::Disk);
+        let incarnation = Incarnation(u64::MAX);
+        let tier = Tier::Disk;
         let part = SnapshotPart { worker, incarnation, seq: u64::MAX, has_more: true, blocks, tier, epoch: u64::MAX };
         let bytes = rmp_serde::to_vec(&WorkerEvent::Snapshot(part.clone())).expect("encodes");
         assert!(bytes.len() <= 60 * 1024, "{}", bytes.len());

@@ -85,6 +85,7 @@ impl SimConfig {
 
 /// A queue that never sheds load, so policies are compared on the latency of all requests.
 fn unbounded_queue() -> QueueConfig {
-    let (capacity, max_wait_ms) = (usize::MAX, 1_000_000_000);
+    let capacity = usize::MAX;
+    let max_wait_ms = 1_000_000_000;
     QueueConfig { capacity, tenant_capacity: capacity, max_wait_ms, ..QueueConfig::default() }
 }

@@ -37,7 +37,8 @@ pub fn render_svg(points: &[SweepPoint], title: &str) -> String {
     let x = LEFT * 2.0 + WIDTH + 10.0;
     write_panel(&mut out, points, &policies, &Panel { x, name: "time to first token, p99, ms", value: &p99 });
     for (index, policy) in policies.iter().enumerate() {
-        let (x, y) = (LEFT + 150.0 * (index % 4) as f64, TOP + HEIGHT + 62.0 + 18.0 * (index / 4) as f64);
+        let x = LEFT + 150.0 * (index % 4) as f64;
+        let y = TOP + HEIGHT + 62.0 + 18.0 * (index / 4) as f64;
         write_line(&mut out, &[(x, y - 4.0), (x + 22.0, y - 4.0)], COLORS[index % COLORS.len()]);
         write_text(&mut out, x + 28.0, y, "start", policy);
     }
@@ -89,7 +90,8 @@ fn write_grid(out: &mut String, left: f64, low: f64, high: f64, y: &dyn Fn(f64) 
         for multiple in [1.0, 2.0, 5.0] {
             let ms = multiple * 10f64.powf(power);
             if ms.log10() <= high + 1e-9 {
-                let (line_y, right) = (y(ms), left + WIDTH);
+                let line_y = y(ms);
+                let right = left + WIDTH;
                 write!(out, "<path class=\"g\" d=\"M{left:.1} {line_y:.1}H{right:.1}\"/>").ok();
                 write_text(out, left - 6.0, line_y + 4.0, "end", &format!("{ms}"));
             }

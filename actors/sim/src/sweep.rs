@@ -74,7 +74,8 @@ impl<'a> Sweep<'a> {
         let config = SimConfig { concurrency: Some(max_inflight), faults: crate::config::FaultSchedule::default(), ..self.base.clone() };
         let config = config.with_policy(PolicyName::Dynamo);
         let completion_times = SimCluster::new(&config, self.trace)?.run(progress)?.completion_times;
-        let (from, to) = (completion_times.len() / 5, completion_times.len() * 4 / 5);
+        let from = completion_times.len() / 5;
+        let to = completion_times.len() * 4 / 5;
         let elapsed_secs = completion_times.get(to).zip(completion_times.get(from)).map_or(0.0, |(to, from)| (*to - *from).as_secs_f64());
         if elapsed_secs <= 0.0 {
             return Err(SimError::InvalidConfig("too few requests to measure the capacity; use --speedup".to_owned()));

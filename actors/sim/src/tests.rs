@@ -80,7 +80,8 @@ fn burst_across_eight_gateways_is_balanced() {
         let run = run(&SimConfig { gateways: 8, seed, ..small_config() }, &trace);
         let mut request_counts = [0u32; 4];
         run.completed.iter().for_each(|request| request_counts[request.worker] += 1);
-        let (min, max) = (request_counts.iter().min().expect("four"), request_counts.iter().max().expect("four"));
+        let min = request_counts.iter().min().expect("four");
+        let max = request_counts.iter().max().expect("four");
         assert!(max - min <= 2, "{request_counts:?}");
     }
 }
@@ -90,7 +91,8 @@ fn burst_across_eight_gateways_is_balanced() {
 fn cache_affinity_and_balance_are_independent_of_gateway_count() {
     let trace = generate_sessions(&SessionWorkload { count: 200, rate: 10.0, ..SessionWorkload::default() }, 1);
     let stats_for = |gateways| run_and_summarize(&SimConfig { workers: 4, gateways, kv_blocks: 16_384, ..SimConfig::default() }, &trace);
-    let (one, eight) = (stats_for(1), stats_for(8));
+    let one = stats_for(1);
+    let eight = stats_for(8);
     for stats in [&one, &eight] {
         assert_eq!((stats.requests, stats.failed, stats.fallbacks), (trace.len(), 0, 0));
         assert!(stats.follow_up_share > stats.follow_up_ideal - 0.02, "{stats:?}");
@@ -183,10 +185,12 @@ fn overload_config() -> SimConfig {
 
 #[test]
 fn router_queue_improves_hit_rate_under_overload() {
-    let (trace, router_queue) = (overload_trace(), overload_config());
+    let trace = overload_trace();
+    let router_queue = overload_config();
     let worker_queue = SimConfig { queue: None, ..router_queue.clone() };
     let num_queued = run(&router_queue, &trace).num_queued;
-    let (router_queue, worker_queue) = (run_and_summarize(&router_queue, &trace), run_and_summarize(&worker_queue, &trace));
+    let router_queue = run_and_summarize(&router_queue, &trace);
+    let worker_queue = run_and_summarize(&worker_queue, &trace);
     assert_eq!((router_queue.failed, worker_queue.failed), (0, 0));
     assert!(num_queued > 100, "{num_queued}");
     assert!(router_queue.hit_rate > worker_queue.hit_rate + 0.1, "{router_queue:?} {worker_queue:?}");

@@ -89,14 +89,16 @@ impl Default for AgentWorkload {
 #[must_use]
 pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequest> {
     let mut rng = WorkloadRng(mix(seed, 1));
-    let (mut trace, mut start_secs) = (Vec::new(), 0.0);
+    let mut trace = Vec::new();
+    let mut start_secs = 0.0;
     for session in 0..workload.count as u64 {
         start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
         let application = rng.next_bounded(workload.applications.max(1));
         let segment_seed = mix(mix(seed, 2), session);
         let system = PromptSegment { id: mix(mix(seed, 3), application), tokens: workload.system_tokens };
         let mut segments = vec![system, PromptSegment { id: segment_seed, tokens: rng.sample_length(workload.first_turn_tokens) }];
-        let (mut last, mut turn): (Option<usize>, u64) = (None, 0);
+        let mut last: Option<usize> = None;
+        let mut turn: u64 = 0;
         loop {
             let arrival_offset = match last {
                 None => Duration::from_secs_f64(start_secs),
@@ -107,7 +109,8 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
             if rng.next_f64() >= 1.0 - 1.0 / workload.turns.max(1.0) {
                 break;
             }
-            (last, turn) = (Some(trace.len() - 1), turn + 1);
+            last = Some(trace.len() - 1);
+            turn = turn + 1;
             segments.push(PromptSegment { id: mix(segment_seed, turn), tokens: rng.sample_length(workload.follow_up_tokens) });
         }
     }
@@ -118,7 +121,8 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
 #[must_use]
 pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest> {
     let mut rng = WorkloadRng(mix(seed, 11));
-    let (mut trace, mut start_secs) = (Vec::new(), 0.0);
+    let mut trace = Vec::new();
+    let mut start_secs = 0.0;
     for agent in 0..workload.count as u64 {
         start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
         let mut builder = AgentTraceBuilder { workload, rng: &mut rng, trace: &mut trace, segment_seed: mix(mix(seed, 12), agent), num_segments: 0 };

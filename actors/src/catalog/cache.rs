@@ -77,7 +77,8 @@ impl CatalogCache {
     /// Returns the current catalog, rebuilding it if stale.
     #[must_use]
     pub fn catalog(self: &Arc<Self>) -> Arc<Catalog> {
-        let (generation, snapshot) = (*self.changes.borrow(), self.mesh.snapshot());
+        let generation = *self.changes.borrow();
+        let snapshot = self.mesh.snapshot();
         if let Some(cached) = self.cached.load().as_ref()
             && cached.generation == generation
             && Arc::ptr_eq(&cached.snapshot, &snapshot)

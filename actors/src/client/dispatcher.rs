@@ -99,7 +99,9 @@ impl RequestDispatcher {
         context: Context,
         deadline: Instant,
     ) -> Self {
-        let (started_at, num_failovers, failovers_without_progress) = (Instant::now(), 0, 0);
+        let started_at = Instant::now();
+        let num_failovers = 0;
+        let failovers_without_progress = 0;
         Self { client, route_request, route_builder, spec, context, deadline, started_at, num_failovers, trace: None, failovers_without_progress, migrate_from: None }
     }
 
@@ -149,7 +151,8 @@ impl RequestDispatcher {
         if !can_fail_over(error) {
             return None;
         }
-        (self.failovers_without_progress, self.num_failovers) = (self.failovers_without_progress + 1, self.num_failovers + 1);
+        self.failovers_without_progress = self.failovers_without_progress + 1;
+        self.num_failovers = self.num_failovers + 1;
         if self.failovers_without_progress > MAX_FAILOVERS_WITHOUT_PROGRESS {
             count_failover("gave_up");
             return None;
@@ -210,7 +213,8 @@ impl RequestDispatcher {
     }
 
     async fn dispatch_with_retries(&mut self, mut history: AttemptHistory) -> Result<(OpenedStream, WorkerAssignment), GenerateError> {
-        let (mut attempt, mut num_requeues) = (0, 0);
+        let mut attempt = 0;
+        let mut num_requeues = 0;
         self.route_builder.update_for_resume(&mut self.route_request, &self.spec);
         while attempt < MAX_ATTEMPTS {
             if attempt > 0 && !self.client.failures.try_acquire_retry() {
@@ -295,7 +299,8 @@ impl RequestDispatcher {
         rmp_serde::encode::write(&mut body, &request).map_err(|error| StreamError::Broken(error.to_string()))?;
         let endpoint = endpoints::worker_generate(routed.worker.index);
         let mesh = self.client.catalog_cache.mesh();
-        let (node, context) = (&routed.worker.node, self.context.clone());
+        let node = &routed.worker.node;
+        let context = self.context.clone();
         let opening = mesh.open(node, routed.incarnation, &endpoint, context, body.into());
         timeout(ACCEPT_TIMEOUT, opening).await.map_err(|_| StreamError::Deadline)?
     }

@@ -64,7 +64,9 @@ impl Stream for GenerateStream {
 
 impl GenerateStream {
     pub(super) fn new(opened: OpenedStream, routed: WorkerAssignment, dispatcher: RequestDispatcher) -> Self {
-        let (worker, incarnation, hit_blocks) = (routed.worker.clone(), routed.incarnation, routed.hit_blocks);
+        let worker = routed.worker.clone();
+        let incarnation = routed.incarnation;
+        let hit_blocks = routed.hit_blocks;
         let num_unfinished = dispatcher.spec.choices;
         let cached_tokens_reported = vec![false; num_unfinished as usize];
         let reader = ResponseReader {
@@ -287,7 +289,8 @@ impl ResponseReader {
     fn finish(&mut self) {
         self.migration = MigrationState::Idle;
         if let Some(reservation) = self.attempt.reservation.take() {
-            let (total_ms, resumed) = (elapsed_ms(self.dispatcher.started_at), self.dispatcher.num_failovers);
+            let total_ms = elapsed_ms(self.dispatcher.started_at);
+            let resumed = self.dispatcher.num_failovers;
             let outcome = RequestOutcome { total_ms, resumed, ..self.outcome };
             reservation.report_progress(RequestProgress::Completed(outcome));
             self.dispatcher.trace.iter().for_each(|trace| trace.set_outcome(outcome));

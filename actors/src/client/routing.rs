@@ -251,7 +251,8 @@ fn route_locally(client: &ClientState, catalog: &Catalog, request: &RouteRequest
     };
     let loads: Vec<u32> = workers.iter().zip(statuses).map(|(worker, status)| estimate_load(client, worker, status)).collect();
     let chosen = workers.get(PickStrategy::PowerOfTwoChoices(rand::random()).pick(loads.len(), |index| loads[index])?)?;
-    let (worker, incarnation) = (chosen.id.clone(), chosen.incarnation);
+    let worker = chosen.id.clone();
+    let incarnation = chosen.incarnation;
     Some(RouteReply { worker, incarnation, hit_blocks: 0, source: None, record: None })
 }
 

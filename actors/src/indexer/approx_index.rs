@@ -96,7 +96,9 @@ mod tests {
             prompts in prop::collection::vec((0u128..200, 1u128..30, 0u64..20), 1..200),
             capacity in 1usize..100,
         ) {
-            let (mut index, mut expected, mut now) = (ApproxIndex::default(), HashSet::new(), Duration::ZERO);
+            let mut index = ApproxIndex::default();
+            let mut expected = HashSet::new();
+            let mut now = Duration::ZERO;
             for (from, len, pause) in prompts {
                 now += Duration::from_secs(pause);
                 for hash in index.expire(now) {

@@ -184,10 +184,12 @@ impl IndexWriter {
         }
         let mut cursor = EventCursor::new(tracked.incarnation);
         cursor.finish_resync(part.incarnation, part.seq)?;
-        (tracked.cursor, tracked.epoch) = (Some(cursor), part.epoch);
+        tracked.cursor = Some(cursor);
+        tracked.epoch = part.epoch;
         self.handle.index.reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
         for tier in [Tier::Host, Tier::Disk] {
-            let (cache, blocks) = (CacheId { rank: 0, tier }, &blocks[tier as usize]);
+            let cache = CacheId { rank: 0, tier };
+            let blocks = &blocks[tier as usize];
             if !blocks.is_empty() || !self.handle.index.cached_blocks(worker, cache, None).is_empty() {
                 self.handle.index.reset_cache(worker, part.incarnation, cache, blocks)?;
             }
@@ -202,7 +204,9 @@ impl IndexWriter {
     fn apply_events(&mut self, worker: &WorkerId, token: SubscriptionToken, batch: EventBatch) -> Result<(), ApplyError> {
         let tracked = self.record_activity(worker, token)?;
         let cursor = tracked.cursor.as_mut().ok_or(ApplyError::MissingSnapshot)?;
-        let (expected, actual, incarnation) = (cursor.next_seq(), batch.seq, batch.incarnation);
+        let expected = cursor.next_seq();
+        let actual = batch.seq;
+        let incarnation = batch.incarnation;
         let ready = cursor.accept(batch)?;
         if ready.resync {
             return Err(ApplyError::Gap { expected, actual });
@@ -253,8 +257,8 @@ impl IndexWriter {
             return Ok(());
         }
         let blocks = std::mem::take(&mut tracked.bucket_blocks);
-        let (cache, contents) =
-            (CacheId { rank: 0, tier: part.tier }, BucketContents { bucket: usize::from(part.bucket), blocks: &blocks });
+        let cache = CacheId { rank: 0, tier: part.tier };
+        let contents = BucketContents { bucket: usize::from(part.bucket), blocks: &blocks };
         self.handle.index.repair(worker, part.incarnation, cache, contents)?;
         metrics::counter!(Metric::IndexRepairs.name()).increment(1);
         self.update_gauge();

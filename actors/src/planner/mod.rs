@@ -81,8 +81,11 @@ impl PlannerShared {
     pub(crate) fn new(catalog_cache: &Arc<CatalogCache>, shard: &Arc<ShardHandle>, options: PlannerOptions) -> Arc<Self> {
         let PlannerOptions { config, hook } = options;
         let config = AutoscalerConfig { can_scale: hook.is_some(), ..config };
-        let (catalog_cache, shard, status) = (catalog_cache.clone(), shard.clone(), Mutex::new(PlannerStatus::default()));
-        let (started_at, handle) = (Instant::now(), Handle::new());
+        let catalog_cache = catalog_cache.clone();
+        let shard = shard.clone();
+        let status = Mutex::new(PlannerStatus::default());
+        let started_at = Instant::now();
+        let handle = Handle::new();
         let shared = Arc::new(Self { catalog_cache, shard, config, hook, started_at, status, handle });
         rpc::serve(&shared);
         shared
@@ -216,7 +219,8 @@ impl PlannerState {
 
     /// Adds and removes model state to match the current rendezvous ranking.
     fn update_leadership(&mut self, catalog: &Catalog, routers: &[NodeId]) {
-        let (local_node, now) = (self.shared.catalog_cache.mesh().node().clone(), self.now());
+        let local_node = self.shared.catalog_cache.mesh().node().clone();
+        let now = self.now();
         let is_leader = |model: &ModelId| rendezvous::rank_routers(model, 0, routers.to_vec()).first() == Some(&local_node);
         let names: BTreeSet<&ModelId> = catalog.models.keys().map(|model| &model.name).collect();
         let owned: Vec<ModelId> = names.into_iter().filter(|model| is_leader(model)).take(MAX_MODELS).cloned().collect();
@@ -235,7 +239,8 @@ impl PlannerState {
             if !self.models.contains_key(&model) {
                 tracing::info!(%model, mode = %self.shared.config.mode, "acquired planner leadership");
                 status.add_model(&model, now);
-                let (autoscaler, tracker) = (Autoscaler::new(self.shared.config, now), DeltaTracker::default());
+                let autoscaler = Autoscaler::new(self.shared.config, now);
+                let tracker = DeltaTracker::default();
                 self.models.insert(model, ModelState { autoscaler, tracker });
             }
         }
@@ -293,7 +298,9 @@ impl PlannerState {
         let Some(hook) = self.shared.hook.clone() else { return };
         let Some((model, request)) = self.scale_requests.front_mut() else { return };
         request.mark_running();
-        let (model, payload, planner) = (model.clone(), request.to_json(), myself.clone());
+        let model = model.clone();
+        let payload = request.to_json();
+        let planner = myself.clone();
         let task = async move {
             let result = hook.run(payload).await;
             let outcome = if result.is_ok() { "ok" } else { "failed" };

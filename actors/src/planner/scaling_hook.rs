@@ -153,7 +153,8 @@ impl ScalingHook {
 
 /// Writes `document` to the child's stdin and returns its exit code and stderr.
 async fn communicate(mut child: Child, document: &str) -> Result<(Option<i32>, String), String> {
-    let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stderr = child.stderr.take();
     let write = async {
         if let Some(mut stdin) = stdin {
             // A hook may ignore stdin; only its exit code matters.

@@ -178,7 +178,8 @@ impl RateLimiter {
             // check.
             return Err(GenerateError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
         }
-        let (mut renewal_guard, mut renewals) = (None, 0);
+        let mut renewal_guard = None;
+        let mut renewals = 0;
         loop {
             let outcome = self.quota().try_charge(tenant, prompt + reserved, self.now());
             match outcome {

@@ -43,7 +43,8 @@ async fn exhaust_quota(gateways: &[&TestNode], tenant: &str) -> Usage {
         if rejected.iter().all(|rejected| *rejected) {
             break;
         }
-        let (gateway, start) = (gateways[index], Instant::now());
+        let gateway = gateways[index];
+        let start = Instant::now();
         match gateway.node.client().generate(call(gateway, tenant, seed)).await {
             Ok(stream) => {
                 collect_frames(stream).await.expect("request completes");
@@ -51,7 +52,8 @@ async fn exhaust_quota(gateways: &[&TestNode], tenant: &str) -> Usage {
             }
             Err(GenerateError::TenantLimit { retry_after_ms, reason }) => {
                 assert!(reason.contains(tenant), "{reason}");
-                (rejected[index], usage.retry_after_ms) = (true, retry_after_ms);
+                rejected[index] = true;
+                usage.retry_after_ms = retry_after_ms;
             }
             Err(error) => panic!("{error}"),
         }

@@ -105,7 +105,8 @@ mod tests {
 
     #[test]
     fn shard_owns_slots_once_synced_or_when_it_is_the_only_router() {
-        let (local_node, other) = (NodeId::new("own").expect("name"), NodeId::new("other").expect("name"));
+        let local_node = NodeId::new("own").expect("name");
+        let other = NodeId::new("other").expect("name");
         let first = Catalog::default();
         assert!(should_own_slots(&first, &local_node, false, || false), "no other router exists");
         assert!(!should_own_slots(&first, &local_node, true, || true), "the node has not found its peers");
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn directory_entry_reflects_lifecycle_and_partition_counts() {
-        let (ownership, model) = (OwnershipState::default(), ModelId::new("m").expect("name"));
+        let ownership = OwnershipState::default();
+        let model = ModelId::new("m").expect("name");
         assert_eq!(ownership.directory_entry(), (Lifecycle::Warming, BTreeMap::new()));
         ownership.mark_warm();
         assert!(!ownership.update_partitions(vec![(model.clone(), 1)]), "one partition is the default");

@@ -150,7 +150,8 @@ async fn open_stream(request: &PullRequest<'_>, lease: &ConsumerLease, producer:
         migrate_after_prefill: request.source.compute,
     };
     let body = rmp_serde::to_vec(&transfer_request).map_err(|_| LeaseOutcome::Failed)?;
-    let (node, endpoint) = (&producer.worker.node, endpoints::worker_kv(producer.worker.index));
+    let node = &producer.worker.node;
+    let endpoint = endpoints::worker_kv(producer.worker.index);
     let opening = request.mesh.open(node, producer.incarnation, &endpoint, request.context.clone(), body.into());
     let opened = tokio::select! {
         biased;
@@ -200,15 +201,20 @@ async fn receive_blocks(
     on_event: &mut (impl FnMut(PullEvent) + Send),
 ) -> LeaseOutcome {
     let remote = lease_stream.remote_id;
-    let (mut granted, mut sealed, mut first_token_done) = (0, false, !request.source.compute);
+    let mut granted = 0;
+    let mut sealed = false;
+    let mut first_token_done = !request.source.compute;
     // A migrating request keeps running on the source until its initial blocks are received.
-    let (mut needs_cutover, mut cutover_at) = (request.migrating_attempt.is_some(), None);
+    let mut needs_cutover = request.migrating_attempt.is_some();
+    let mut cutover_at = None;
     let outcome = loop {
         if sealed && first_token_done && !lease.events.is_closed() && *lease.progress.borrow() >= granted {
             if !needs_cutover {
                 break LeaseOutcome::Complete;
             }
-            (needs_cutover, sealed, cutover_at) = (false, false, Some(Instant::now()));
+            needs_cutover = false;
+            sealed = false;
+            cutover_at = Some(Instant::now());
             lease_stream.send(LeaseOp::Cutover);
             on_event(PullEvent::CutoverRequested);
         }
@@ -227,12 +233,14 @@ async fn receive_blocks(
                 }
                 Some(Ok(ProducerMsg::EndOfBlocks)) => sealed = true,
                 Some(Ok(ProducerMsg::Cutover { tokens, num_computed_tokens, cutover_delay_us, paused_for_us })) => {
-                    (needs_cutover, sealed) = (false, true);
+                    needs_cutover = false;
+                    sealed = true;
                     let paused_at = estimate_pause_start(cutover_at.zip(cutover_delay_us), paused_for_us);
                     on_event(PullEvent::Cutover { tokens, num_computed_tokens: num_computed_tokens as usize, paused_at });
                 }
                 Some(Ok(ProducerMsg::Finished)) => {
-                    (needs_cutover, sealed) = (false, true);
+                    needs_cutover = false;
+                    sealed = true;
                     on_event(PullEvent::Finished);
                 }
                 Some(Ok(ProducerMsg::Heartbeat)) => {

@@ -138,7 +138,9 @@ impl Node {
         let catalog_cache = CatalogCache::new(mesh);
         let index = options.router.then(Arc::<IndexHandle>::default);
         let client = ClusterClient::new(catalog_cache.clone(), index.clone());
-        let (workers, shard, supervisors) = (Vec::new(), None, Vec::new());
+        let workers = Vec::new();
+        let shard = None;
+        let supervisors = Vec::new();
         let mut node = Self { mesh: mesh.clone(), client, workers, shard, supervisors };
         if let Some(worker_config) = options.worker {
             node.start_workers(worker_config, &options.tiers, &options.engine, options.transport).await?;
@@ -277,7 +279,8 @@ impl Node {
         self.supervisors.push(supervisor.clone());
         let bundle = model_cards::publish_blob(&self.mesh, worker_config.model.bundle()).ok_or(NodeError::Bundle)?;
         let agent = TransferAgentHandle::new(&self.mesh, transport);
-        let (handle, shared) = (agent.handle().clone(), agent.clone());
+        let handle = agent.handle().clone();
+        let shared = agent.clone();
         let factory = move || (TransferAgent, shared.clone());
         supervisor.add(child("transfer", "transfer-agent", Restart::Permanent, &handle, factory)).await?;
         for index in 0..worker_config.count {

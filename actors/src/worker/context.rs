@@ -192,7 +192,8 @@ impl WorkerContext {
     /// Returns statistics per cache tier, device first. Empty while the worker starts.
     pub(crate) fn cache_stats(&self) -> Vec<CacheTierStats> {
         let Some(engine) = self.engine_handle.get() else { return Vec::new() };
-        let (load, tiers) = (engine.load.borrow().load, *engine.tier_stats.borrow());
+        let load = engine.load.borrow().load;
+        let tiers = *engine.tier_stats.borrow();
         kv_cache_stats::collect_tier_stats(&self.id, &load, tiers.as_ref())
     }
 

@@ -73,8 +73,14 @@ pub(crate) struct KvEventPublisher {
 
 impl KvEventPublisher {
     pub(crate) fn new(worker: WorkerId, incarnation: Incarnation, epoch: u64, disabled: bool) -> Self {
-        let (subscribers, next_seq, last_subscriber_id, dirty, last_digest_at) = (Vec::new(), 0, 0, false, None);
-        let (replay_buffer, replay_bytes, digest_interval) = (VecDeque::new(), 0, DIGEST_INTERVAL);
+        let subscribers = Vec::new();
+        let next_seq = 0;
+        let last_subscriber_id = 0;
+        let dirty = false;
+        let last_digest_at = None;
+        let replay_buffer = VecDeque::new();
+        let replay_bytes = 0;
+        let digest_interval = DIGEST_INTERVAL;
         Self { worker, incarnation, disabled, next_seq, subscribers, last_subscriber_id, dirty, last_digest_at, digest_interval, epoch, replay_buffer, replay_bytes }
     }
 
@@ -193,13 +199,16 @@ impl KvEventPublisher {
         offloaded: &[TierInventory],
         now: Instant,
     ) {
-        (self.dirty, self.last_digest_at) = (false, Some(now));
+        self.dirty = false;
+        self.last_digest_at = Some(now);
         let blocks = device.len() + offloaded.iter().map(|(_, blocks)| blocks.len()).sum::<usize>();
         self.digest_interval = DIGEST_INTERVAL * u32::try_from(1 + blocks / BLOCKS_PER_DIGEST_INTERVAL).unwrap_or(u32::MAX);
         for (tier, blocks) in blocks_by_tier(device, offloaded) {
             let mut digests = BucketDigests::default();
             blocks.iter().for_each(|(_, hash)| digests.toggle(*hash));
-            let (worker, incarnation, seq) = (self.worker.clone(), self.incarnation, self.next_seq);
+            let worker = self.worker.clone();
+            let incarnation = self.incarnation;
+            let seq = self.next_seq;
             let digests = digests.buckets().to_vec();
             let message = CacheDigests { worker, incarnation, seq, tier, digests };
             self.send_to(&WorkerEvent::Digests(message), |subscriber| subscriber.digests);
@@ -225,8 +234,12 @@ impl KvEventPublisher {
             }
             let last = parts.len() - 1;
             for (index, part) in parts.into_iter().enumerate() {
-                let (worker, incarnation, seq) = (self.worker.clone(), self.incarnation, self.next_seq);
-                let (bucket, has_more, blocks) = (bucket as u8, index < last, part.to_vec());
+                let worker = self.worker.clone();
+                let incarnation = self.incarnation;
+                let seq = self.next_seq;
+                let bucket = bucket as u8;
+                let has_more = index < last;
+                let blocks = part.to_vec();
                 let message = BucketPart { worker, incarnation, seq, tier, bucket, has_more, blocks };
                 self.send_to(&WorkerEvent::Bucket(message), |subscriber| subscriber.id == subscriber_id);
             }

@@ -26,7 +26,8 @@ use starling_protocol::generate::WorkerRequest;
 use starling_router::queue::QueueConfig;
 
 fn restarted(harness: &TestNode, path: &str) -> impl FnMut() -> bool {
-    let (registry, path) = (harness.mesh.actor_registry().clone(), path.to_owned());
+    let registry = harness.mesh.actor_registry().clone();
+    let path = path.to_owned();
     move || registry.snapshot().iter().any(|row| row.path == path && row.restarts == 1)
 }
 
@@ -131,7 +132,8 @@ async fn request_context_propagates_to_worker() {
     let mut call = harness.call(spec(prompt(1, 20), 1), Duration::from_secs(20));
     call.trace_parent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
     call.baggage.set("user", "Ada").expect("fits");
-    (call.tenant, call.priority) = ("acme".to_owned(), 2);
+    call.tenant = "acme".to_owned();
+    call.priority = 2;
     let sent = call.clone();
     collect_frames(harness.node.client().generate(call).await.expect("accepted")).await.expect("request succeeds");
     let context = contexts.try_recv().expect("one request");

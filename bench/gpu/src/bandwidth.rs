@@ -29,10 +29,13 @@ const TOTAL_BYTES: u64 = 64 << 20;
 
 pub(crate) fn run(gpu: &Gpu) -> BenchResult<()> {
     let stream = Stream::new(gpu)?;
-    let (memory, other) = (DeviceMemory::new(gpu, 256 << 20)?, DeviceMemory::new(gpu, 256 << 20)?);
+    let memory = DeviceMemory::new(gpu, 256 << 20)?;
+    let other = DeviceMemory::new(gpu, 256 << 20)?;
     let staging = StagingPool::new(gpu, TOTAL_BYTES as usize)?;
     let lease = staging.allocate(TOTAL_BYTES as usize)?;
-    let (device, target, host) = (BufferRef::Device(&memory), BufferRef::Device(&other), BufferRef::Staged(&lease));
+    let device = BufferRef::Device(&memory);
+    let target = BufferRef::Device(&other);
+    let host = BufferRef::Staged(&lease);
     let full_span = Span { from: 0, to: 0, len: TOTAL_BYTES };
     for (label, from, to) in
         [("host to GPU", host, device), ("GPU to host", device, host), ("GPU to GPU", device, target)]

@@ -44,7 +44,8 @@ fn check_checksums(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
 
 fn check_round_trip(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
     let bytes = pattern((PAGE_BYTES * SLOTS) as usize, 2);
-    let (memory, other) = (DeviceMemory::new(gpu, bytes.len())?, DeviceMemory::new(gpu, bytes.len())?);
+    let memory = DeviceMemory::new(gpu, bytes.len())?;
+    let other = DeviceMemory::new(gpu, bytes.len())?;
     memory.write(0, &bytes)?;
     let staging = StagingPool::new(gpu, (PAGE_BYTES * PAGES) as usize)?;
     let lease = staging.allocate((PAGE_BYTES * PAGES) as usize)?;
@@ -68,7 +69,8 @@ fn check_round_trip(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
 }
 
 fn check_invalid_arguments(gpu: &Gpu, stream: &Stream) -> BenchResult<()> {
-    let (memory, other) = (DeviceMemory::new(gpu, 4096)?, DeviceMemory::new(gpu, 4096)?);
+    let memory = DeviceMemory::new(gpu, 4096)?;
+    let other = DeviceMemory::new(gpu, 4096)?;
     let copy = |from, to, len| stream.copy(BufferRef::Device(&memory), BufferRef::Device(&other), &[Span { from, to, len }]).err();
     let outside = [copy(4096, 0, 16), copy(0, 4080, 32), copy(u64::MAX - 15, 0, 32)];
     check("out-of-bounds pages are rejected", outside == [0; 3].map(|page| Some(CudaError::OutOfBounds { page })))?;

@@ -45,7 +45,8 @@ impl TransferPeer {
     fn new(gpu: &Gpu, id: u128) -> BenchResult<Self> {
         let mut config = FabricConfig::new(HostId(id), GrantToken(id.to_le_bytes()));
         config.listen = Some(([127, 0, 0, 1], 0).into());
-        let (staging, stream) = (StagingPool::new(gpu, BYTES)?, Stream::new(gpu)?);
+        let staging = StagingPool::new(gpu, BYTES)?;
+        let stream = Stream::new(gpu)?;
         Ok(Self { memory: DeviceMemory::new(gpu, 2 * BYTES)?, staging, stream, fabric: Fabric::start(config)? })
     }
 }
@@ -59,14 +60,17 @@ pub(crate) fn run(gpu: &Gpu) -> BenchResult<()> {
 }
 
 fn measure_transport(gpu: &Gpu, kind: TransportKind) -> BenchResult<()> {
-    let (producer, consumer) = (TransferPeer::new(gpu, 1)?, TransferPeer::new(gpu, 2)?);
+    let producer = TransferPeer::new(gpu, 1)?;
+    let consumer = TransferPeer::new(gpu, 2)?;
     producer.memory.write(0, &pattern(2 * BYTES, 3))?;
     let region = producer.fabric.register(producer.staging.region())?;
     let peer = producer.fabric.describe(region, 0)?;
     let session = consumer.fabric.connect(&peer, kind)?;
-    let (send_buffer, recv_buffer) = (producer.staging.allocate(BYTES)?, consumer.staging.allocate(BYTES)?);
+    let send_buffer = producer.staging.allocate(BYTES)?;
+    let recv_buffer = consumer.staging.allocate(BYTES)?;
     let token = GrantToken([99; 16]);
-    let (direction, ranges) = (Direction::Pull, std::iter::once(send_buffer.offset()..send_buffer.offset() + BYTES as u64).collect());
+    let direction = Direction::Pull;
+    let ranges = std::iter::once(send_buffer.offset()..send_buffer.offset() + BYTES as u64).collect();
     producer.fabric.grants().issue(Grant {
         token,
         direction,

@@ -39,7 +39,8 @@ pub(crate) fn run_parent(gpu: &Gpu) -> BenchResult<()> {
 pub(crate) fn run_child(ipc_handle: &str, pages: &str) -> BenchResult<()> {
     let gpu = Gpu::open(0)?;
     let pages: u64 = pages.parse()?;
-    let (remote, stream) = (PeerMemory::open(&gpu, &ipc_handle.parse()?)?, Stream::new(&gpu)?);
+    let remote = PeerMemory::open(&gpu, &ipc_handle.parse()?)?;
+    let stream = Stream::new(&gpu)?;
     let local = DeviceMemory::new(&gpu, (pages * PAGE_BYTES) as usize)?;
     let spans = gather_spans(pages, PAGE_BYTES, SLOTS);
     let elapsed = median_time(|| wait_for_fence(&stream.copy(BufferRef::Peer(&remote), BufferRef::Device(&local), &spans)?))?;

@@ -164,7 +164,9 @@ impl LoadGenerator {
         let response = sender.send_request(request).await?;
         let status = response.status();
         let mut body = response.into_body();
-        let (mut first_byte_at, mut events, mut last_chunk) = (None, 0, Bytes::new());
+        let mut first_byte_at = None;
+        let mut events = 0;
+        let mut last_chunk = Bytes::new();
         while let Some(frame) = body.frame().await {
             if let Ok(data) = frame?.into_data() {
                 first_byte_at.get_or_insert_with(Instant::now);

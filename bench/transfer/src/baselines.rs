@@ -63,7 +63,8 @@ fn measure_memcpy((from, to): &(Region, Region), workload: Workload) -> Result<V
         let pages = sampler.sample_pages(workload);
         let start = Instant::now();
         for (local, remote) in pages {
-            let (to, from) = (page_ptr(to, local, workload.page_bytes)?, page_ptr(from, remote, workload.page_bytes)?);
+            let to = page_ptr(to, local, workload.page_bytes)?;
+            let from = page_ptr(from, remote, workload.page_bytes)?;
             // SAFETY: both ranges are bounds-checked, and the mappings are disjoint and not
             // accessed concurrently.
             unsafe { ptr::copy_nonoverlapping(from, to, workload.page_bytes) };

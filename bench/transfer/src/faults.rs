@@ -135,7 +135,8 @@ pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
         sleep(Duration::from_secs(seconds));
         let after = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
         let utilization = |before: u64, after: u64| (after - before) as f64 / (seconds as f64 * 1e9);
-        let (initiator_cpu, owner_cpu) = (utilization(before.0, after.0), utilization(before.1, after.1));
+        let initiator_cpu = utilization(before.0, after.0);
+        let owner_cpu = utilization(before.1, after.1);
         println!("{}", json!({"transport": kind.to_string(), "idle": {"initiator": initiator_cpu, "owner": owner_cpu}}));
     }
     Ok(())

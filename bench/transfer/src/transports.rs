@@ -45,7 +45,8 @@ struct TransferFixture {
 #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
     let local_fabric = start_fabric()?;
-    let ((pull_target, _), (push_source, _)) = (register_region(&local_fabric)?, register_region(&local_fabric)?);
+    let (pull_target, _) = register_region(&local_fabric)?;
+    let (push_source, _) = register_region(&local_fabric)?;
     let bytes: Arc<[u8]> = pattern().into();
     for kind in local_fabric.kinds() {
         if !only.is_empty() && !only.contains(&kind.to_string()) {

@@ -70,7 +70,8 @@ mod tests {
     #[test]
     fn retries_do_not_amplify_an_outage() {
         let mut budget = RetryBudget::new(RetryBudgetConfig::INFERENCE);
-        let (mut requests, mut retries) = (0u32, 0u32);
+        let mut requests = 0u32;
+        let mut retries = 0u32;
         // 1,000 requests/s for one minute, each attempting two retries.
         for tick in 0..60_000u64 {
             budget.deposit(Duration::from_millis(tick));
@@ -95,8 +96,10 @@ mod tests {
     proptest! {
         #[test]
         fn retries_stay_within_budget(steps in proptest::collection::vec((any::<bool>(), 0u64..200), 0..400)) {
-            let (mut budget, mut now) = (RetryBudget::new(RetryBudgetConfig::INFERENCE), Duration::ZERO);
-            let (mut requests, mut retries) = (0.0, 0.0);
+            let mut budget = RetryBudget::new(RetryBudgetConfig::INFERENCE);
+            let mut now = Duration::ZERO;
+            let mut requests = 0.0;
+            let mut retries = 0.0;
             for (is_request, elapsed_ms) in steps {
                 now += Duration::from_millis(elapsed_ms);
                 if is_request {

@@ -54,7 +54,8 @@ impl Baggage {
     /// # Errors
     /// Fails without modifying the baggage if the pair is invalid or would exceed a limit.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<String>) -> Result<(), BaggageError> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         if key.is_empty() || !key.bytes().all(is_token_char) {
             return Err(BaggageError::InvalidKey(key.chars().take(80).collect()));
         }
@@ -114,7 +115,8 @@ impl Baggage {
     /// number of entries skipped as malformed or over a limit.
     #[must_use]
     pub fn from_header(text: &str) -> (Self, usize) {
-        let (mut baggage, mut skipped) = (Self::default(), 0);
+        let mut baggage = Self::default();
+        let mut skipped = 0;
         for member in text.split(',').map(str::trim).filter(|member| !member.is_empty()) {
             let pair = member.split(';').next().and_then(|pair| pair.split_once('='));
             let pair = pair.and_then(|(key, value)| Some((key.trim(), percent_decode(value.trim())?)));

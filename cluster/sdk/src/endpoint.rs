@@ -108,7 +108,9 @@ impl<Req, Resp> Endpoint<Req, Resp> {
     /// `starling` namespace, which is meant for Starling's own services.
     #[must_use]
     pub fn new(mesh: &Mesh, name: EndpointName) -> Self {
-        let (labels, max_in_flight, balancer) = (BTreeMap::new(), DEFAULT_MAX_IN_FLIGHT, LoadBalancer::new());
+        let labels = BTreeMap::new();
+        let max_in_flight = DEFAULT_MAX_IN_FLIGHT;
+        let balancer = LoadBalancer::new();
         Self { mesh: mesh.clone(), name, labels, max_in_flight, balancer, _marker: PhantomData }
     }
 
@@ -233,9 +235,11 @@ where
         M: ractor::Message,
         W: Fn(Req, ractor::RpcReplyPort<Result<Resp, RpcError>>) -> M + Send + Sync + 'static,
     {
-        let (actor, wrap) = (actor.clone(), Arc::new(wrap));
+        let actor = actor.clone();
+        let wrap = Arc::new(wrap);
         self.serve(move |request: Req| {
-            let (actor, wrap) = (actor.clone(), wrap.clone());
+            let actor = actor.clone();
+            let wrap = wrap.clone();
             async move { actor.call(move |port| wrap(request, port), timeout).await.map_err(actor_call_error)? }
         })
     }

@@ -136,7 +136,8 @@ impl<O: Operator> Service for Pipeline<O> {
     type Response = O::Response;
 
     fn call(&self, request: O::Request) -> BoxFuture<'static, Result<ResponseStream<O::Response>, CallError>> {
-        let (operator, inner) = (self.operator.clone(), self.inner.clone());
+        let operator = self.operator.clone();
+        let inner = self.inner.clone();
         async move { operator.call(request, inner).await }.boxed()
     }
 }

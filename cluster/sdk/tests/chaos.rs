@@ -312,7 +312,8 @@ async fn calls_complete_without_leaks_under_crashes() {
     metrics::set_global_recorder(gauges.clone()).ok().unwrap();
     let rounds = std::env::vars().find(|(key, _)| key == "STARLING_CHAOS_ROUNDS");
     let rounds: u32 = rounds.and_then(|(_, value)| value.parse().ok()).unwrap_or(8);
-    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let key = ClusterKey::generate();
+    let dir = tempfile::tempdir().unwrap();
     let mut nodes = vec![start(&key, "a", dir.path(), None).await];
     for name in ["b", "c"] {
         nodes.push(start(&key, name, dir.path(), Some(&nodes[0].mesh)).await);
@@ -321,7 +322,8 @@ async fn calls_complete_without_leaks_under_crashes() {
     let restart = async |name: &str| start(&key, name, dir.path(), Some(&first)).await;
     wait_until("cluster converges", || has_converged(&nodes)).await;
     let shared: SharedNodes = Arc::new(Mutex::new(nodes.iter().map(|node| node.mesh.clone()).collect()));
-    let (stop, stats) = (Arc::new(AtomicBool::new(false)), Arc::new(CallStats::default()));
+    let stop = Arc::new(AtomicBool::new(false));
+    let stats = Arc::new(CallStats::default());
     let mut callers = JoinSet::new();
     for number in 0..9 {
         callers.spawn(run_caller(number, shared.clone(), stop.clone(), stats.clone()));
@@ -345,7 +347,8 @@ async fn calls_complete_without_leaks_under_crashes() {
             call_duplex(&node.mesh, n).await.unwrap();
         }
     }
-    let (succeeded, failed) = (&stats.succeeded, &stats.failed);
+    let succeeded = &stats.succeeded;
+    let failed = &stats.failed;
     println!(
         "{} succeeded, {} failed: {:#?}",
         succeeded.load(Ordering::Relaxed),

@@ -112,8 +112,10 @@ async fn first_success<'a, T, F>(
 where
     F: Future<Output = Result<T, bool>>,
 {
-    let (mut remaining, mut inflight) = (candidates.into_iter(), FuturesUnordered::new());
-    let (mut all_not_found, mut start_next) = (true, true);
+    let mut remaining = candidates.into_iter();
+    let mut inflight = FuturesUnordered::new();
+    let mut all_not_found = true;
+    let mut start_next = true;
     loop {
         let should_hedge = Instant::now() >= timer.deadline() && inflight.len() < MAX_HEDGED_REQUESTS;
         if (std::mem::take(&mut start_next) || should_hedge)
@@ -134,7 +136,8 @@ where
 }
 
 fn select_candidates(blobs: &Blobs, digest: BlobDigest) -> Vec<Candidate> {
-    let (snapshot, local_node) = (blobs.connector.directory.snapshot(), &blobs.connector.node);
+    let snapshot = blobs.connector.directory.snapshot();
+    let local_node = &blobs.connector.node;
     let peers = reachable_peers(&snapshot, local_node);
     let advertises_blob = |view: &&NodeView| {
         let mut instances = view.record.instances.iter();
@@ -215,7 +218,8 @@ mod tests {
 
     #[tokio::test]
     async fn hedged_requests_are_bounded() {
-        let (timer, inflight) = (HedgeTimer::new(SHORT_DELAY), AtomicUsize::new(0));
+        let timer = HedgeTimer::new(SHORT_DELAY);
+        let inflight = AtomicUsize::new(0);
         let peak = AtomicUsize::new(0);
         let request = |(node, _): Candidate, _: &HedgeTimer| {
             peak.fetch_max(inflight.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
@@ -238,7 +242,8 @@ mod tests {
 
     #[tokio::test]
     async fn does_not_hedge_while_making_progress() {
-        let (timer, num_requests) = (HedgeTimer::new(LONG_DELAY), AtomicUsize::new(0));
+        let timer = HedgeTimer::new(LONG_DELAY);
+        let num_requests = AtomicUsize::new(0);
         let request = |_: Candidate, timer: &HedgeTimer| {
             num_requests.fetch_add(1, Ordering::Relaxed);
             timer.reset();

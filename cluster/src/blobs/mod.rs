@@ -152,7 +152,8 @@ impl Blobs {
         let outcome = match tokio::time::timeout(timeout, fetched).await {
             Ok(outcome) => outcome.cloned(),
             Err(_) => {
-                let (timeout_ms, reason) = (u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX), lock(&last_error).clone());
+                let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+                let reason = lock(&last_error).clone();
                 Err(BlobError::Unavailable { digest, timeout_ms, reason })
             }
         };

@@ -37,7 +37,8 @@ fn advertise(mesh: &Mesh, digest: BlobDigest) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fetched_blob_is_cached_and_served_to_peers() {
-    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let key = ClusterKey::generate();
+    let dir = tempfile::tempdir().unwrap();
     let a = start(&key, "blob-a", dir.path(), &[]).await;
     let b = start(&key, "blob-b", dir.path(), &[a.address()]).await;
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|i| (i % 251) as u8).collect();
@@ -76,7 +77,8 @@ async fn fetched_blob_is_cached_and_served_to_peers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_with_corrupt_blob_is_skipped() {
-    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let key = ClusterKey::generate();
+    let dir = tempfile::tempdir().unwrap();
     let corrupt = start(&key, "la", dir.path(), &[]).await;
     let healthy = start(&key, "lb", dir.path(), &[corrupt.address()]).await;
     let reader = start(&key, "lc", dir.path(), &[corrupt.address()]).await;

@@ -129,7 +129,9 @@ mod tests {
     }
 
     fn envelope(length: usize) -> Envelope {
-        let (to, from, op) = (peer_id("a", 1), peer_id("b", 2), "x/y".to_owned());
+        let to = peer_id("a", 1);
+        let from = peer_id("b", 2);
+        let op = "x/y".to_owned();
         Envelope { to, from, op, deadline_ms: 5, body: ByteBuf::from(vec![1; length]) }
     }
 

@@ -205,7 +205,8 @@ mod tests {
 
     #[test]
     fn waiters_share_one_dial() {
-        let (mut table, now) = (SessionTable::<u8, u8>::new(), Instant::now());
+        let mut table = SessionTable::<u8, u8>::new();
+        let now = Instant::now();
         assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
         assert_eq!(table.acquire(&peer_id(1), 2, now), SessionAction::Wait);
         assert_eq!(table.on_ready(&peer_id(1), 9, now), [1, 2]);
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn address_change_resets_peer_state() {
-        let (mut table, now) = (SessionTable::<u8, u8>::new(), Instant::now());
+        let mut table = SessionTable::<u8, u8>::new();
+        let now = Instant::now();
         let [one, other]: [SocketAddr; 2] = [([10, 0, 0, 1], 7).into(), ([10, 0, 0, 2], 7).into()];
         assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
         assert_eq!(table.update_address(&peer_id(1), one, now), None);
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn failures_back_off_until_inbound_session_arrives() {
-        let (mut table, mut now) = (SessionTable::<u8, u8>::new(), Instant::now());
+        let mut table = SessionTable::<u8, u8>::new();
+        let mut now = Instant::now();
         let mut waits = Vec::new();
         for _ in 0..12 {
             assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
@@ -249,7 +252,8 @@ mod tests {
 
     #[test]
     fn sweep_expires_idle_non_member_and_stalled_sessions() {
-        let (mut table, start) = (SessionTable::<u8, u8>::new(), Instant::now());
+        let mut table = SessionTable::<u8, u8>::new();
+        let start = Instant::now();
         assert!(table.on_ready(&peer_id(1), 1, start).is_empty());
         assert!(table.on_ready(&peer_id(2), 2, start).is_empty());
         assert_eq!(table.acquire(&peer_id(3), 33, start), SessionAction::Dial);
@@ -267,7 +271,8 @@ mod tests {
 
     #[test]
     fn waiters_and_peers_are_bounded() {
-        let (mut table, now) = (SessionTable::<u8, usize>::new(), Instant::now());
+        let mut table = SessionTable::<u8, usize>::new();
+        let now = Instant::now();
         for waiter in 0..MAX_WAITERS_PER_PEER {
             assert!(matches!(table.acquire(&peer_id(1), waiter, now), SessionAction::Dial | SessionAction::Wait));
         }

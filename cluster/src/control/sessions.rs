@@ -185,7 +185,8 @@ impl State {
 
     fn dial(&mut self, myself: &ActorRef<SessionsMsg>, peer_id: PeerId, address: SocketAddr, now: Instant) {
         let stream = (self.args.dial)(peer_id.0.clone(), address);
-        let (actor, dialed_peer) = (myself.clone(), peer_id.clone());
+        let actor = myself.clone();
+        let dialed_peer = peer_id.clone();
         let started = self.tasks.spawner().spawn(async move {
             let result = stream.await;
             notify(&actor, SessionsMsg::Dialed(dialed_peer, result));

@@ -44,7 +44,8 @@ fn name(text: &str) -> NodeId {
 /// Starts nodes that share a directory snapshot and listen on plain TCP.
 async fn start_nodes(names: &[(&str, u64)]) -> (Vec<TestNode>, watch::Sender<Arc<Snapshot>>) {
     let (snapshot_tx, snapshots) = watch::channel(Arc::new(Snapshot::default()));
-    let (mut nodes, mut records) = (Vec::new(), BTreeMap::new());
+    let mut nodes = Vec::new();
+    let mut records = BTreeMap::new();
     for (text, incarnation) in names {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -61,7 +62,8 @@ fn record(text: &str, incarnation: u64, address: SocketAddr) -> NodeView {
 }
 
 async fn start_node(text: &str, incarnation: u64, listener: TcpListener, snapshots: watch::Receiver<Arc<Snapshot>>) -> TestNode {
-    let (ops, registry) = (OpRegistry::default(), ActorRegistry::default());
+    let ops = OpRegistry::default();
+    let registry = ActorRegistry::default();
     let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default()).await.unwrap();
     let sessions = SessionsHandle::new(name(text), Incarnation(incarnation), ops.clone(), snapshots);
     let dials = Arc::new(Mutex::new(0));

@@ -49,7 +49,8 @@ async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Pro
         let mut copy_tasks = JoinSet::new();
         while let Ok((outside, _)) = listener.accept().await {
             let Ok(inside) = TcpStream::connect(upstream).await else { continue };
-            let ((from_outside, to_outside), (from_inside, to_inside)) = (outside.into_split(), inside.into_split());
+            let (from_outside, to_outside) = outside.into_split();
+            let (from_inside, to_inside) = inside.into_split();
             copy_tasks.spawn(copy(from_outside, to_inside, frozen.clone()));
             copy_tasks.spawn(copy(from_inside, to_outside, frozen.clone()));
         }
@@ -111,8 +112,11 @@ struct NodePair {
 
 impl NodePair {
     async fn start() -> Self {
-        let (key, dir, frozen) = (ClusterKey::generate(), tempfile::tempdir().unwrap(), watch::Sender::new(false));
-        let (address_a, address_b) = (free_port(), free_port());
+        let key = ClusterKey::generate();
+        let dir = tempfile::tempdir().unwrap();
+        let frozen = watch::Sender::new(false);
+        let address_a = free_port();
+        let address_b = free_port();
         let proxies = [start_proxy(address_a, frozen.subscribe()).await, start_proxy(address_b, frozen.subscribe()).await];
         let b = start(&key, "tb", dir.path(), address_b, proxies[1].address, None).await;
         let a = start(&key, "ta", dir.path(), address_a, proxies[0].address, Some(proxies[1].address)).await;

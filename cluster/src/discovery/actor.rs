@@ -140,7 +140,8 @@ impl DirectoryHandle {
 /// Registers the RPC handler and returns the supervisor spec of the directory actor.
 #[must_use]
 pub fn directory_child(handle: &DirectoryHandle, args: DirectoryArgs) -> ChildSpec {
-    let (actor, inflight) = (handle.handle.clone(), Arc::new(AtomicUsize::new(0)));
+    let actor = handle.handle.clone();
+    let inflight = Arc::new(AtomicUsize::new(0));
     args.ops.serve(
         OP_DIRECTORY,
         Arc::new(move |from, body| Box::pin(rpc::handle_request(actor.clone(), inflight.clone(), from, body))),

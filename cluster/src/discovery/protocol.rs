@@ -141,7 +141,8 @@ pub(super) fn handle_request(store: &RecordStore, request: &DirectoryRequest) ->
 }
 
 fn handle_pull(store: &RecordStore, summary_only: bool, queries: &[RecordQuery]) -> DirectoryResponse {
-    let (mut remaining_bytes, mut patches) = (MAX_PULL_RESPONSE_BYTES, Vec::new());
+    let mut remaining_bytes = MAX_PULL_RESPONSE_BYTES;
+    let mut patches = Vec::new();
     for (index, query) in queries.iter().enumerate() {
         let Some(record) = store.record(&query.node).filter(|record| record.incarnation == query.incarnation) else {
             continue;

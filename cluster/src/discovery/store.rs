@@ -203,7 +203,8 @@ impl RecordStore {
         if patch.incarnation != peer.member.incarnation || patch.address != peer.member.address {
             return Err(PatchRejectReason::Stale);
         }
-        let (incarnation, address_hash) = (patch.incarnation, address_hash(patch.address));
+        let incarnation = patch.incarnation;
+        let address_hash = address_hash(patch.address);
         let incoming = VersionStamp { incarnation, address_hash, version: patch.version, is_full: patch.is_full() };
         match peer.stamp() {
             _ if incoming.version == 0 => return Err(PatchRejectReason::Invalid),
@@ -224,7 +225,9 @@ impl RecordStore {
         let node = record.node.clone();
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.record = Arc::new(record);
-        let (stamp, outdated, view) = (peer.stamp(), peer.is_outdated(), peer.view());
+        let stamp = peer.stamp();
+        let outdated = peer.is_outdated();
+        let view = peer.view();
         self.digest.set(&node, stamp);
         if !outdated {
             self.outdated.remove(&node);
@@ -328,6 +331,7 @@ pub struct MembershipDiff {
 }
 
 pub(super) fn stamp(record: &NodeRecord) -> VersionStamp {
-    let (incarnation, address_hash) = (record.incarnation, address_hash(record.address));
+    let incarnation = record.incarnation;
+    let address_hash = address_hash(record.address);
     VersionStamp { incarnation, address_hash, version: record.version, is_full: !record.partial }
 }

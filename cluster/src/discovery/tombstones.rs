@@ -41,7 +41,8 @@ mod tests {
 
     #[test]
     fn tombstones_expire_and_are_bounded() {
-        let (tombstones, now) = (Tombstones::default(), Instant::now());
+        let tombstones = Tombstones::default();
+        let now = Instant::now();
         let name = |i: usize| NodeId::new(&format!("n{i}")).expect("name");
         (0..=MAX_TOMBSTONES).for_each(|i| tombstones.insert(name(i), Incarnation(1), now));
         let later = now + Duration::from_secs(3);

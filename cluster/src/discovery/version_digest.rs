@@ -178,7 +178,8 @@ mod tests {
             let mut digest = VersionDigest::default();
             (0..count).for_each(|index| digest.set(&name(index), Some(stamp(index as u64))));
             let buckets: Vec<u8> = (0..=u8::MAX).collect();
-            let (mut seen, mut after) = (std::collections::BTreeSet::new(), None);
+            let mut seen = std::collections::BTreeSet::new();
+            let mut after = None;
             loop {
                 let (page, has_more) = digest.entries(&buckets, after.as_ref(), max);
                 prop_assert!(page.len() <= max && (!has_more || page.len() == max));

@@ -141,7 +141,8 @@ mod tests {
         let added = first.add(key(2)).unwrap();
         let promoted = added.promote(key(2).id()).unwrap();
         let unresponsive = NodeKeyStatus::unresponsive(NodeId::new("c").unwrap(), "frozen".into());
-        let (old_id, new_id) = (key(1).id(), key(2).id());
+        let old_id = key(1).id();
+        let new_id = key(2).id();
         assert!(RotationStep::Add(key(2)).check(&[status("b", &first), unresponsive.clone()]).is_ok());
         let key_missing = RotationError::KeyMissing { node: NodeId::new("b").unwrap(), key: new_id };
         assert_eq!(RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &first)]), Err(key_missing));

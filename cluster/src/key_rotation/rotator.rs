@@ -119,7 +119,8 @@ impl KeyRotator {
         let peers = self.exchange_with_peers(false).await;
         let next = step.apply(&self.0.keys.ring(), &peers)?;
         step.check(&peers)?;
-        let (key, before) = (step.key(), self.ring());
+        let key = step.key();
+        let before = self.ring();
         let previous_views: BTreeMap<NodeId, KeyRingSummary> =
             peers.iter().filter_map(|peer| Some((peer.node.clone(), peer.after.clone()?))).collect();
         let persist_error = match next {

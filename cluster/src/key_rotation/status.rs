@@ -81,10 +81,12 @@ mod tests {
 
     #[test]
     fn summary_formats_and_orders_like_ring() {
-        let (one, two) = (ClusterKey::from_bytes([1; 32]), ClusterKey::from_bytes([2; 32]));
+        let one = ClusterKey::from_bytes([1; 32]);
+        let two = ClusterKey::from_bytes([2; 32]);
         let ring = KeyRing::from(&one);
         let added = ring.add(two).unwrap();
-        let (old, new) = (KeyRingSummary::from(&ring), KeyRingSummary::from(&added));
+        let old = KeyRingSummary::from(&ring);
+        let new = KeyRingSummary::from(&added);
         assert_eq!(new.to_string(), added.to_string());
         assert!(new.supersedes(&old) && !old.supersedes(&new) && !new.supersedes(&new));
         assert_eq!(new.primary(), Some(one.id()));

@@ -112,7 +112,8 @@ async fn rotation_preserves_streams_and_membership() {
     let down = Arc::new(std::sync::Mutex::new(Vec::new()));
     let mut watchers = tokio::task::JoinSet::new();
     for mesh in [a.clone(), b.clone(), c.clone()] {
-        let (mut watch, down) = (mesh.watch(), down.clone());
+        let mut watch = mesh.watch();
+        let down = down.clone();
         watchers.spawn(async move {
             while watch.changed().await.is_ok() {
                 if watch.borrow_and_update().nodes.len() < 3 {

@@ -120,7 +120,8 @@ impl MembershipHandle {
 /// Registers the membership RPC handlers and returns the actor's child spec.
 #[must_use]
 pub fn membership_child(handle: &MembershipHandle, args: MembershipArgs) -> ChildSpec {
-    let (inner, generation) = (handle.handle.clone(), handle.generation.clone());
+    let inner = handle.handle.clone();
+    let generation = handle.generation.clone();
     let rpc_handle = handle.handle.clone();
     register_ping_handler(&args.ops, args.address);
     args.ops.serve(OP_PUSH_PULL, Arc::new(move |_from, body| Box::pin(forward_push_pull(rpc_handle.clone(), body))));
@@ -237,7 +238,8 @@ impl State {
 
     /// At the task limit `reply` is dropped, which fails the request.
     fn serve_push_pull(&self, request: Bytes, reply: oneshot::Sender<Result<Bytes, RpcError>>) {
-        let (commands, local_address) = (self.thread.commands(), self.args.address);
+        let commands = self.thread.commands();
+        let local_address = self.args.address;
         let spawned = self.tasks.spawner().spawn(async move {
             if reply.send(tcp_tasks::serve_push_pull(commands, local_address, request).await).is_err() {
                 tracing::debug!("push/pull request was canceled");

@@ -124,7 +124,8 @@ mod tests {
 
     #[test]
     fn wildcard_bind_requires_routable_address() {
-        let (wildcard, wildcard_v6) = (addr("0.0.0.0:7"), addr("[::]:7"));
+        let wildcard = addr("0.0.0.0:7");
+        let wildcard_v6 = addr("[::]:7");
         let ipv4_only = || fake_routes(&["10.0.0.5"]);
         assert_eq!(select_address(wildcard, None, &[], ipv4_only()), Ok(addr("10.0.0.5:7")));
         assert_eq!(select_address(wildcard_v6, None, &[], ipv4_only()), Ok(addr("10.0.0.5:7")), "[::] takes IPv4 too");
@@ -145,7 +146,9 @@ mod tests {
 
     #[test]
     fn loopback_bind_rejects_remote_seeds() {
-        let (bound, local, other) = (addr("127.0.0.1:7"), addr("10.0.0.5:9"), addr("10.0.0.9:9"));
+        let bound = addr("127.0.0.1:7");
+        let local = addr("10.0.0.5:9");
+        let other = addr("10.0.0.9:9");
         let select_address = |seeds: &[SocketAddr]| select_address(bound, None, seeds, fake_routes(&["10.0.0.5"]));
         assert_eq!(select_address(&[]), Ok(bound));
         assert_eq!(select_address(&[addr("127.0.0.1:9"), local]), Ok(bound), "both on this machine");

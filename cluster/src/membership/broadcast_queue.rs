@@ -57,7 +57,8 @@ impl BroadcastQueue {
         }
         self.evict_if_full();
         self.seq = self.seq.wrapping_add(1);
-        let (key, seq) = (member.id().key(), self.seq);
+        let key = member.id().key();
+        let seq = self.seq;
         let urgent = member.state() != State::Alive || member.incarnation() > 0;
         let is_failure_report = member.state() != State::Alive;
         self.items.insert(key, Broadcast { bytes: bytes.into(), is_failure_report, limit, seq });
@@ -111,7 +112,8 @@ impl TransmitQueue {
     }
 
     fn fill(&mut self, items: &mut HashMap<u64, Broadcast>, end: usize, out: &mut Vec<u8>) -> u16 {
-        let (mut count, mut misses) = (0, 0);
+        let mut count = 0;
+        let mut misses = 0;
         let mut requeue: Vec<(usize, (u64, u32))> = Vec::new();
         'full: for transmits in 0..self.by_transmits.len() {
             for _ in 0..self.by_transmits[transmits].len() {
@@ -168,7 +170,8 @@ mod tests {
             queue.add(&Member::alive(id(&format!("joined-{i}"))), 2);
         }
         queue.add(&Member::down(id("dead")), 3);
-        let (mut transmits, mut packets) = (HashMap::new(), 0);
+        let mut transmits = HashMap::new();
+        let mut packets = 0;
         while queue.len() > 0 {
             let mut out = Vec::new();
             let count = queue.fill(400, &mut out);

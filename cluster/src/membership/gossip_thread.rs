@@ -293,7 +293,8 @@ impl GossipLoop {
         if self.duplicate.as_ref().is_some_and(|previous| previous.same_process(&duplicate)) {
             return;
         }
-        let (address, incarnation) = (duplicate.address(), duplicate.incarnation);
+        let address = duplicate.address();
+        let incarnation = duplicate.incarnation;
         tracing::warn!(
             %address, %incarnation,
             "rejected another process using this node's name; stop it or change its --name"

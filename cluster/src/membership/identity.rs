@@ -252,7 +252,8 @@ mod tests {
 
     #[test]
     fn restart_at_new_address_supersedes_old_identity() {
-        let (before, after) = (identity("w1", 1, 1), identity("w1", 2, 2));
+        let before = identity("w1", 1, 1);
+        let after = identity("w1", 2, 2);
         assert_eq!(before.addr(), after.addr());
         assert!(after.win_addr_conflict(&before));
         assert!(!before.win_addr_conflict(&after));
@@ -290,7 +291,8 @@ mod tests {
         #[test]
         fn exactly_one_of_two_claims_wins(a in (0..3u64, 0..3u32, 1..4u16), b in (0..3u64, 0..3u32, 1..4u16)) {
             let make = |(boot, generation, port)| Identity { generation, ..identity("w1", port, boot) };
-            let (one, two) = (make(a), make(b));
+            let one = make(a);
+            let two = make(b);
             prop_assert_eq!(one.supersedes(&two) || two.supersedes(&one), one != two);
             prop_assert!(!(one.supersedes(&two) && two.supersedes(&one)));
         }

@@ -141,7 +141,8 @@ impl MemberIndex {
     }
 
     pub(super) fn set(&mut self, member: &Member<Identity>) {
-        let (key, new) = (member.id().key(), MemberEntry::new(member));
+        let key = member.id().key();
+        let new = MemberEntry::new(member);
         let old = self.entries.insert(key, new);
         self.update_digests(key, old, Some(new));
     }
@@ -170,7 +171,8 @@ impl MemberIndex {
     /// Returns the digest and size of a bucket, counting `local` as a member.
     pub(super) fn bucket_digest(&self, index: usize, local: &Member<Identity>) -> (u32, usize) {
         let key = local.id().key();
-        let (mut digest, mut size) = (self.buckets[index], self.sizes[index] as usize);
+        let mut digest = self.buckets[index];
+        let mut size = self.sizes[index] as usize;
         if bucket_index(key) == index {
             digest = digest.wrapping_add(MemberEntry::new(local).digest(key));
             size += 1;
@@ -250,8 +252,10 @@ mod tests {
 
     #[test]
     fn converged_nodes_have_equal_digests() {
-        let (a, b) = (Member::alive(id(1, 1, 1, 0)), Member::alive(id(2, 2, 1, 0)));
-        let (mut index_a, mut index_b) = (MemberIndex::default(), MemberIndex::default());
+        let a = Member::alive(id(1, 1, 1, 0));
+        let b = Member::alive(id(2, 2, 1, 0));
+        let mut index_a = MemberIndex::default();
+        let mut index_b = MemberIndex::default();
         index_a.set(&b);
         index_b.set(&a);
         for index in 0..NUM_BUCKETS {

@@ -98,7 +98,8 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
     match live_owner {
         Some(owner) => {
             notify_owner(&mut socket, &owner, Identity::new(claim.node.clone(), claim.address, incarnation));
-            let (address, incarnation) = (owner.address(), owner.incarnation);
+            let address = owner.address();
+            let incarnation = owner.incarnation;
             Err(NameClaimError::Taken { name: claim.node.clone(), address, incarnation })
         }
         None => Ok(incarnation),

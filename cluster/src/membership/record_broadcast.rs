@@ -30,7 +30,8 @@ pub(super) struct BroadcastKey(RecordBroadcast);
 
 impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
-        let (new, old) = (&self.0, &other.0);
+        let new = &self.0;
+        let old = &other.0;
         let same = new.incarnation == old.incarnation && new.addr_hash == old.addr_hash && new.version >= old.version;
         new.node == old.node && (same || new.incarnation > old.incarnation)
     }
@@ -84,7 +85,8 @@ mod tests {
         let mut handler = RecordBroadcastHandler::new(tx);
         let node = NodeId::new("w1").expect("name");
         let mut offer_at = |addr_hash, incarnation, version| {
-            let (node, incarnation) = (node.clone(), Incarnation(incarnation));
+            let node = node.clone();
+            let incarnation = Incarnation(incarnation);
             let broadcast = RecordBroadcast { node, incarnation, addr_hash, version, delta: None, sender: None };
             handler.receive_item(&rmp_serde::to_vec(&broadcast).expect("encodes"), None).expect("valid broadcast").is_some()
         };

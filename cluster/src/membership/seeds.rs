@@ -325,7 +325,8 @@ mod tests {
 
     #[tokio::test]
     async fn file_is_reread_and_invalid_lines_are_skipped() {
-        let (zone, dir) = (Zone::default(), tempfile::tempdir().expect("folder"));
+        let zone = Zone::default();
+        let dir = tempfile::tempdir().expect("folder");
         set(&zone, "pods", &["10.0.0.1"]);
         let path = dir.path().join("seeds");
         let text = format!("file:{}", path.display());

@@ -194,10 +194,12 @@ mod tests {
 
     #[tokio::test]
     async fn socket_follows_key_rotation() {
-        let (old, new) = (ClusterKey::generate(), ClusterKey::generate());
-        let (keys_a, keys_b) = (LiveKeyRing::from(&old), LiveKeyRing::from(&old));
-        let ((mut a, _), (mut b, to)) =
-            (socket("127.0.0.1:0", &keys_a, "a").await, socket("127.0.0.1:0", &keys_b, "b").await);
+        let old = ClusterKey::generate();
+        let new = ClusterKey::generate();
+        let keys_a = LiveKeyRing::from(&old);
+        let keys_b = LiveKeyRing::from(&old);
+        let (mut a, _) = socket("127.0.0.1:0", &keys_a, "a").await;
+        let (mut b, to) = socket("127.0.0.1:0", &keys_b, "b").await;
         let mut seq = 0u8;
         let mut assert_delivered = async |a: &mut SealedSocket, b: &mut SealedSocket| {
             seq += 1;

@@ -52,10 +52,14 @@ pub type ConnectionPinger = Arc<dyn Fn(Peer, Duration) -> BoxFuture<'static, Opt
 /// Creates a prober that tries `pingers` in order and falls back to a TLS handshake.
 #[must_use]
 pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpProber {
-    let (pingers, limiter) = (Arc::new(pingers), HandshakeLimiter::default());
+    let pingers = Arc::new(pingers);
+    let limiter = HandshakeLimiter::default();
     let connect_permits = Arc::new(Semaphore::new(MAX_CONNECT_PROBES));
     Arc::new(move |peer, kind| {
-        let (pingers, limiter, connect_permits, tls) = (pingers.clone(), limiter.clone(), connect_permits.clone(), tls.clone());
+        let pingers = pingers.clone();
+        let limiter = limiter.clone();
+        let connect_permits = connect_permits.clone();
+        let tls = tls.clone();
         Box::pin(async move {
             match kind {
                 TcpProbeKind::Connect => {
@@ -181,7 +185,8 @@ mod tests {
 
     #[test]
     fn handshakes_are_limited_and_back_off_on_failure() {
-        let (limiter, mut now) = (HandshakeLimiter::default(), Instant::now());
+        let limiter = HandshakeLimiter::default();
+        let mut now = Instant::now();
         let first = limiter.try_acquire(now).expect("the first one");
         assert!(limiter.try_acquire(now).is_none(), "minimum interval applies");
         let second = limiter.try_acquire(now + BACKOFF_RANGE.0).expect("a second one");

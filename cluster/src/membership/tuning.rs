@@ -95,7 +95,8 @@ const SIZE_CLASSES: [SizeClass; 4] = [
 #[must_use]
 pub(super) fn size_class(members: usize, current: usize) -> usize {
     let class_for = |members: usize| SIZE_CLASSES.iter().position(|class| members <= class.max_members).unwrap_or(SIZE_CLASSES.len() - 1);
-    let (up, down) = (class_for(members), class_for(members.saturating_mul(HYSTERESIS.1) / HYSTERESIS.0));
+    let up = class_for(members);
+    let down = class_for(members.saturating_mul(HYSTERESIS.1) / HYSTERESIS.0);
     if up > current { up } else { down.min(current) }
 }
 
@@ -136,7 +137,8 @@ mod tests {
     fn suspicion_timeout_grows_with_size_but_probe_timing_is_fixed() {
         assert_eq!((size_class(1, 0), size_class(50, 0), size_class(51, 0), size_class(100_000, 0)), (0, 0, 1, 3));
         for class in 0..SIZE_CLASSES.len() - 1 {
-            let (smaller, larger) = (foca_config(class), foca_config(class + 1));
+            let smaller = foca_config(class);
+            let larger = foca_config(class + 1);
             assert!(smaller.suspect_to_down_after <= larger.suspect_to_down_after);
             assert_eq!((smaller.probe_period, smaller.probe_rtt), (larger.probe_period, larger.probe_rtt));
             assert!(smaller.suspect_to_down_after > 2 * smaller.probe_period, "a suspect has time to refute");

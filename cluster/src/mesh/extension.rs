@@ -58,7 +58,8 @@ impl Mesh {
 
     /// Returns a directory snapshot with read-your-writes consistency for this node's record.
     pub fn current_snapshot(&self) -> Arc<Snapshot> {
-        let (snapshot, local) = (self.snapshot(), self.inner.directory.local_record());
+        let snapshot = self.snapshot();
+        let local = self.inner.directory.local_record();
         let found = snapshot.nodes.binary_search_by(|view| view.record.node.cmp(&local.node));
         let is_stale = |index: &usize| snapshot.nodes[*index].record.version != local.version;
         let Some(index) = found.ok().filter(is_stale) else { return snapshot };

@@ -73,7 +73,9 @@ pub(super) struct NodeStartup {
 
 impl NodeStartup {
     pub(super) async fn run(self, listener: TcpListener, gossip: std::net::UdpSocket) -> Result<Mesh, ClusterError> {
-        let (ops, endpoints, root) = (OpRegistry::default(), Endpoints::default(), self.root.clone());
+        let ops = OpRegistry::default();
+        let endpoints = Endpoints::default();
+        let root = self.root.clone();
         endpoints.serve(EndpointName::new(CONTROL_ENDPOINT)?, Arc::new(ControlEndpoint(ops.clone())));
         let blob_store = BlobCache::default();
         endpoints.serve(EndpointName::new(BLOB_ENDPOINT)?, Arc::new(BlobHandler(blob_store.clone())));
@@ -87,7 +89,8 @@ impl NodeStartup {
         root.add(sessions_child(&sessions, CLUSTER_NAME.to_owned(), self.session_dialer())).await?;
         root.add(control_child(&sessions)).await?;
         let view = view_watch();
-        let (watch, caller) = (view.subscribe(), sessions.caller());
+        let watch = view.subscribe();
+        let caller = sessions.caller();
         let args = DirectoryArgs {
             view: watch.clone(),
             membership: membership.clone(),
@@ -142,7 +145,8 @@ impl NodeStartup {
 
     /// Builds the fallback probe for members that do not respond over UDP.
     fn tcp_probe(&self, links: &LinkLayer, sessions: &SessionsHandle) -> TcpProber {
-        let (links, open_sessions) = (links.clone(), sessions.clone());
+        let links = links.clone();
+        let open_sessions = sessions.clone();
         let link_probe: ConnectionPinger = Arc::new(move |peer, timeout| {
             let links = links.clone();
             Box::pin(async move { links.probe(&peer.node, peer.incarnation, timeout).await })
@@ -183,7 +187,9 @@ impl NodeStartup {
         directory: &DirectoryHandle, membership: &MembershipHandle,
         sessions: &SessionsHandle,
     ) -> LinkLayerArgs {
-        let (reachability_sink, session_sink, membership) = (directory.clone(), sessions.clone(), membership.clone());
+        let reachability_sink = directory.clone();
+        let session_sink = sessions.clone();
+        let membership = membership.clone();
         let tls = self.tls.clone();
         LinkLayerArgs {
             hello: Hello::new(PeerKind::Node, self.config.name.clone(), self.incarnation, self.config.software.clone()),
@@ -203,7 +209,8 @@ impl NodeStartup {
     }
 
     fn session_dialer(&self) -> SessionDialer {
-        let (tls, dial_timeout) = (self.tls.clone(), self.config.timeouts.dial_timeout);
+        let tls = self.tls.clone();
+        let dial_timeout = self.config.timeouts.dial_timeout;
         Arc::new(move |node, address| {
             let tls = tls.clone();
             Box::pin(async move {
@@ -217,7 +224,8 @@ impl NodeStartup {
 
 async fn start_handlers(root: &SupervisorHandle) -> Result<TaskSpawner, ClusterError> {
     let tasks = TaskSpawner::closed(limits::MAX_HANDLERS);
-    let (handle, actor_tasks) = (Handle::new(), tasks.clone());
+    let handle = Handle::new();
+    let actor_tasks = tasks.clone();
     let factory = move || (Handlers, actor_tasks.clone());
     root.add(child("handlers", "handlers", Restart::Permanent, &handle, factory)).await?;
     Ok(tasks)

@@ -95,7 +95,8 @@ async fn echo(from: &Mesh, to: &Mesh) -> Result<(), StreamError> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_join_communicate_and_leave() {
     // Names must be unique across tests because sessions see every node in the process.
-    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let key = ClusterKey::generate();
+    let dir = tempfile::tempdir().unwrap();
     let a = start(&key, "mesh-a", dir.path(), &[]).await;
     let b = start(&key, "mesh-b", dir.path(), &[a.address()]).await;
     wait_for_snapshot(&a, "b", |snapshot| snapshot.node(&id("mesh-b")).is_some()).await;
@@ -140,7 +141,8 @@ async fn nodes_join_communicate_and_leave() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_recovers_from_actor_panics() {
     // Names must be unique across tests because sessions see every node in the process.
-    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+    let key = ClusterKey::generate();
+    let dir = tempfile::tempdir().unwrap();
     let a = start(&key, "actors-a", dir.path(), &[]).await;
     let b = start(&key, "actors-b", dir.path(), &[a.address()]).await;
     wait_for_snapshot(&a, "b", |snapshot| snapshot.node(&id("actors-b")).is_some()).await;

@@ -128,7 +128,9 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
         }
         let label_change = |(key, value): (&String, &String)| InstanceChange::Label(hash, key.clone(), value.clone());
         changes.extend(new.labels.iter().filter(|(key, value)| old.labels.get(*key) != Some(value)).map(label_change));
-        let (lifecycle, modified_version, labels) = (old.lifecycle, old.modified_version, old.labels.clone());
+        let lifecycle = old.lifecycle;
+        let modified_version = old.modified_version;
+        let labels = old.labels.clone();
         let label_removed = old.labels.keys().any(|key| !new.labels.contains_key(key));
         let reverted = Instance { lifecycle, modified_version, labels, ..new.clone() };
         if label_removed || reverted != *old {

@@ -135,7 +135,8 @@ mod tests {
     proptest! {
         #[test]
         fn draining_is_irreversible(steps in proptest::collection::vec(0..6u8, 0..40)) {
-            let (mut state, mut shutting_down) = (Lifecycle::Joining, false);
+            let mut state = Lifecycle::Joining;
+            let mut shutting_down = false;
             for step in steps {
                 let next = Lifecycle::try_from(step).expect("within the table");
                 let before = state;

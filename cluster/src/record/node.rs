@@ -79,7 +79,11 @@ impl Instance {
     #[must_use]
     pub const fn new(endpoint: EndpointName, kind: InstanceKind, lifecycle: Lifecycle) -> Self {
         let labels = BTreeMap::new();
-        let (model, card, bundle, capacity, layout) = (None, None, None, None, None);
+        let model = None;
+        let card = None;
+        let bundle = None;
+        let capacity = None;
+        let layout = None;
         Self { endpoint, kind, lifecycle, model, modified_version: 0, labels, card, bundle, capacity, layout }
     }
 }
@@ -283,7 +287,8 @@ mod tests {
     use super::*;
 
     fn view(state: NodeState, lifecycle: Lifecycle) -> NodeView {
-        let (node, address) = (NodeId::new("w").expect("name"), SocketAddr::from(([127, 0, 0, 1], 1)));
+        let node = NodeId::new("w").expect("name");
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let mut record = NodeRecord::new(node, Incarnation(1), address);
         let endpoint = EndpointName::new("a/b/c").expect("name");
         record.instances.push(Instance::new(endpoint, InstanceKind::Worker, lifecycle));

@@ -35,7 +35,8 @@ fn driver(name: &str, port: u16, seed: u64) -> SwimDriver {
 fn corpus(seed: u64) -> Vec<Vec<u8>> {
     let mut drivers: Vec<SwimDriver> = (0..4).map(|n| driver(&format!("n{n}"), 1 + n, seed + u64::from(n))).collect();
     drivers.iter_mut().skip(1).for_each(|driver| driver.set_seeds(vec![address(1)]));
-    let (mut payloads, mut now) = (Vec::new(), Duration::from_secs(1));
+    let mut payloads = Vec::new();
+    let mut now = Duration::from_secs(1);
     for step in 0..200u64 {
         now += Duration::from_millis(50);
         let mut sent = Vec::new();
@@ -147,8 +148,10 @@ fn fuzz_gossip_datagrams() {
     let seconds = std::env::var_os("STARLING_FUZZ_SECONDS").and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
     let seed = crate::transport::wire::fuzz::initial_seed();
-    let (mut rng, corpus) = (StdRng::seed_from_u64(seed), corpus(seed));
-    let (mut harness, mut rounds) = (Harness::new(seed), 0_u64);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let corpus = corpus(seed);
+    let mut harness = Harness::new(seed);
+    let mut rounds = 0_u64;
     while Instant::now() < end {
         rounds += 1;
         if rounds.is_multiple_of(ROUNDS_PER_RESET) {

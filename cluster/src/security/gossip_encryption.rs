@@ -411,7 +411,8 @@ mod tests {
 
     #[test]
     fn both_keys_are_accepted_during_a_rotation() {
-        let (old, new) = (GossipKey::new([1; 32]), GossipKey::new([2; 32]));
+        let old = GossipKey::new([1; 32]);
+        let new = GossipKey::new([2; 32]);
         let mut opener = GossipOpener::new(vec![new.clone(), old.clone()], "c");
         for key in [&old, &new] {
             let mut sealer = GossipSealer::new(key, "c", SenderId(5));

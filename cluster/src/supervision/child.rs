@@ -65,7 +65,8 @@ pub fn child<A: Actor>(
     factory: impl FnMut() -> (A, A::Arguments) + Send + 'static,
 ) -> ChildSpec {
     let stats = handle.stats().clone();
-    let (handle, factory) = (handle.clone(), Mutex::new(factory));
+    let handle = handle.clone();
+    let factory = Mutex::new(factory);
     let start = move |supervisor: ActorCell| {
         let (inner, arguments) = (factory.lock().unwrap_or_else(PoisonError::into_inner))();
         let handle = handle.clone();
@@ -82,9 +83,11 @@ pub fn child<A: Actor>(
 impl ChildSpec {
     /// Runs `callback` after each start, once the child's handle points at the new instance.
     pub fn on_started(mut self, callback: impl Fn() + Send + Sync + 'static) -> Self {
-        let (start, callback) = (self.start, Arc::new(callback));
+        let start = self.start;
+        let callback = Arc::new(callback);
         self.start = Arc::new(move |supervisor| {
-            let (starting, callback) = (start(supervisor), callback.clone());
+            let starting = start(supervisor);
+            let callback = callback.clone();
             async move {
                 let cell = starting.await?;
                 callback();

@@ -198,7 +198,8 @@ impl State {
         index: usize,
         reason: &str,
     ) -> Result<(), ActorProcessingErr> {
-        let (now, policy) = (Instant::now(), self.shared.policy);
+        let now = Instant::now();
+        let policy = self.shared.policy;
         let child = &mut self.children[index];
         let path = child.spec.stats.path();
         child.spec.stats.set_state(ActorState::Restarting);
@@ -216,7 +217,9 @@ impl State {
         child.epoch += 1;
         let delay = policy.delay(child.consecutive_failures);
         tracing::warn!(actor = %path, reason, delay_ms = delay.as_millis() as u64, "actor failed, will be restarted");
-        let (myself, name, epoch) = (myself.clone(), child.spec.name.clone(), child.epoch);
+        let myself = myself.clone();
+        let name = child.spec.name.clone();
+        let epoch = child.epoch;
         self.tasks.spawn(async move {
             tokio::time::sleep(delay).await;
             myself.send_message(SupervisorMsg::Restart { name, epoch }).ok();

@@ -128,7 +128,8 @@ impl SupervisorHandle {
 
     /// Adds a supervisor as a child.
     pub async fn child_supervisor(&self, name: &str, policy: RestartPolicy) -> Result<Self, SupervisorError> {
-        let (path, registry) = (self.shared.child_path(name), self.shared.registry.clone());
+        let path = self.shared.child_path(name);
+        let registry = self.shared.registry.clone();
         let shared = Arc::new(SupervisorShared { path, registry, policy, specs: Mutex::default() });
         let handle = Handle::new();
         let args = shared.clone();

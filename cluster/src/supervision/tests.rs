@@ -103,7 +103,8 @@ async fn ping(handle: &Handle<TestMsg>) -> Option<u32> {
 }
 
 async fn spawn_test_actor(supervisor: &SupervisorHandle, name: &'static str, tracker: &ResourceTracker, restart: Restart) -> Handle<TestMsg> {
-    let (handle, tracker) = (Handle::new(), tracker.clone());
+    let handle = Handle::new();
+    let tracker = tracker.clone();
     supervisor.add(child(name, "test", restart, &handle, move || (TestActor, (name, tracker.clone())))).await.unwrap();
     handle
 }
@@ -188,10 +189,8 @@ async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
     let branch = root.child_supervisor("branch", RestartPolicy { max_failures: 2, ..fast_policy() }).await.unwrap();
     let tracker = ResourceTracker::default();
-    let (bad, good) = (
-        spawn_test_actor(&branch, "bad", &tracker, Restart::Permanent).await,
-        spawn_test_actor(&branch, "good", &tracker, Restart::Permanent).await,
-    );
+    let bad = spawn_test_actor(&branch, "bad", &tracker, Restart::Permanent).await;
+    let good = spawn_test_actor(&branch, "good", &tracker, Restart::Permanent).await;
     for restarts in 0..3 {
         wait_until("up", || bad.is_running() && bad.stats().restarts() == restarts).await;
         bad.cast(TestMsg::Panic).unwrap();
@@ -239,7 +238,8 @@ async fn add_rejects_duplicate_name_and_failed_start() {
     let tracker = ResourceTracker::default();
     spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
     let second = Handle::<TestMsg>::new();
-    let (child_handle, child_tracker) = (second.clone(), tracker.clone());
+    let child_handle = second.clone();
+    let child_tracker = tracker.clone();
     let spec = child("a", "test", Restart::Permanent, &child_handle, move || (TestActor, ("a", child_tracker.clone())));
     assert_eq!(root.add(spec).await, Err(SupervisorError::Duplicate("a".into())));
 
@@ -271,7 +271,8 @@ impl Actor for FailingActor {
 async fn drain_processes_all_enqueued_messages() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy()).await.unwrap();
     let handled = Arc::new(AtomicUsize::new(0));
-    let (handle, child_count) = (Handle::<CountMsg>::new(), handled.clone());
+    let handle = Handle::<CountMsg>::new();
+    let child_count = handled.clone();
     let spec = child("count", "counter", Restart::Temporary, &handle, move || (Counter, child_count.clone()));
     root.add(spec).await.unwrap();
     let sender = handle.clone();

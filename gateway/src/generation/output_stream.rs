@@ -191,7 +191,8 @@ impl OutputStream {
                     Err(error) => return Err(FailedRequest { error: error.into(), permit: self.permit }),
                 },
                 Ok(None) => {
-                    let (usage, decision_records) = (self.usage(), self.decision_records(MAX_HEADER_CANDIDATES));
+                    let usage = self.usage();
+                    let decision_records = self.decision_records(MAX_HEADER_CANDIDATES);
                     return Ok(CollectedOutput { output, usage, decision_records, permit: self.permit });
                 }
                 Err(error) => return Err(FailedRequest { error, permit: self.permit }),

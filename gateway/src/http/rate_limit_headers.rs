@@ -34,7 +34,9 @@ fn format_duration(time: Duration) -> String {
         1_000..60_000 => format!("{}s", (ms.div_ceil(10) as f64) / 100.0),
         _ => {
             let seconds = ms.div_ceil(1_000);
-            let (hours, minutes, seconds) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
+            let hours = seconds / 3_600;
+            let minutes = seconds / 60 % 60;
+            let seconds = seconds % 60;
             let hours = if hours > 0 { format!("{hours}h") } else { String::new() };
             format!("{hours}{minutes}m{seconds}s")
         }

@@ -195,8 +195,11 @@ fn byte_offset(body: &[u8], line: usize, column: usize) -> usize {
 
 /// Returns the top-level field in which the truncated JSON object `body` ends.
 fn enclosing_field(body: &[u8]) -> Option<String> {
-    let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
-    let (mut string_start, mut key) = (0, None);
+    let mut depth = 0usize;
+    let mut in_string = false;
+    let mut escaped = false;
+    let mut string_start = 0;
+    let mut key = None;
     let mut expects_key = false;
     for (position, byte) in body.iter().enumerate() {
         match (in_string, byte) {

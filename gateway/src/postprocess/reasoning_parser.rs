@@ -242,7 +242,8 @@ mod tests {
     /// Returns the reasoning, content and reasoning token count, with one token per character.
     fn parse(format: ReasoningFormat, prompt: &str, text: &str) -> (String, String, u64) {
         let mut parser = ReasoningParser::new(ReasoningConfig { format, starts_in_reasoning: format.starts_in_reasoning(prompt) });
-        let (mut delta, mut content) = (ChoiceDelta::default(), String::new());
+        let mut delta = ChoiceDelta::default();
+        let mut content = String::new();
         for (offset, c) in text.char_indices() {
             parser.record_token(offset);
             parser.push(c.encode_utf8(&mut [0; 4]), &mut delta, &mut content);

@@ -171,7 +171,8 @@ const DAYS: [&str; 7] = ["Thursday", "Friday", "Saturday", "Sunday", "Monday", "
 /// Formats a Unix time in UTC. Unsupported directives are copied verbatim.
 #[must_use]
 pub fn strftime(unix_s: i64, format: &str) -> String {
-    let (days, second) = (unix_s.div_euclid(86_400), unix_s.rem_euclid(86_400));
+    let days = unix_s.div_euclid(86_400);
+    let second = unix_s.rem_euclid(86_400);
     let (year, month, day) = civil_from_days(days);
     let weekday = DAYS[days.rem_euclid(7) as usize];
     let month_name = MONTHS[month as usize - 1];

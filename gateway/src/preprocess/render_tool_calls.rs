@@ -62,7 +62,8 @@ pub fn detect_tool_format(text: &str, name: &str, arguments: &Json, allow_untagg
         }
         let tools = [Tool { name: name.to_owned(), parameters: Json::Null }].into();
         let mut parser = ToolCallExtractor::new(&ToolParserConfig { format: *format, tools, single_call: false });
-        let (mut delta, mut aggregated) = (ChoiceDelta::default(), AggregatedOutput::new(1));
+        let mut delta = ChoiceDelta::default();
+        let mut aggregated = AggregatedOutput::new(1);
         parser.push(text, &mut delta);
         parser.finish(false, &mut delta);
         aggregated.append(0, &mut delta);

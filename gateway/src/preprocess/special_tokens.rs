@@ -139,7 +139,8 @@ impl TokenEscaper {
     /// leaves no unused placeholder.
     #[must_use]
     pub fn escape(matcher: &AddedTokenMatcher, texts: &mut [&mut [Json]]) -> Option<Self> {
-        let (mut found_tokens, mut used) = (BTreeSet::new(), BTreeSet::new());
+        let mut found_tokens = BTreeSet::new();
+        let mut used = BTreeSet::new();
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
             for_each_string(value, &mut |text| {
                 matcher.collect(text, &mut found_tokens);

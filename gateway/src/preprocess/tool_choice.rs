@@ -24,7 +24,8 @@ pub fn build_grammar(format: ToolFormat, tools: &[&Tool], parallel: bool, starts
         } else {
             (format!("{{\"name\": \"{}\", \"parameters\": ", tool.name), "}")
         };
-        let (prefix, suffix) = (quoted(&prefix), quoted(suffix));
+        let prefix = quoted(&prefix);
+        let suffix = quoted(suffix);
         out.push_str(&format!("call_{index}: {prefix} arguments_{index} {suffix}\n"));
         out.push_str(&format!("arguments_{index}: %json {}\n", tool.parameters));
     }

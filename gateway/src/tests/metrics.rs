@@ -116,7 +116,8 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
         MockResponse { accept: AcceptBehavior::Immediately, frames: MockFrames::Channel(receiver) }
     });
     let gateway = TestGateway::new(&cluster);
-    let (in_flight, permits) = (Metric::GatewayRequestsInFlight.name(), Metric::GatewayPermitsInUse.name());
+    let in_flight = Metric::GatewayRequestsInFlight.name();
+    let permits = Metric::GatewayPermitsInUse.name();
     let gauges = || (recorder.value(in_flight), recorder.value(permits));
     let script = async {
         cluster.wait_for_running(1).await;

@@ -28,8 +28,8 @@ fn weather_tools() -> Value {
 
 /// Reassembles a streamed message as client SDKs do. Also returns the finish reason.
 fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
-    let (mut message, mut finish) =
-        (json!({"role": null, "content": "", "reasoning_content": "", "tool_calls": []}), json!(null));
+    let mut message = json!({"role": null, "content": "", "reasoning_content": "", "tool_calls": []});
+    let mut finish = json!(null);
     for event in response.events() {
         for chunk in event["choices"].as_array().into_iter().flatten().filter(|chunk| chunk["index"] == choice) {
             assert!(finish.is_null(), "chunk after the finish reason: {chunk}");
@@ -81,7 +81,8 @@ async fn chat_in_both_modes(gateway: &TestGateway, mut fields: Value) -> (Value,
     strip_call_ids(&mut streamed);
     for field in ["content", "reasoning_content", "tool_calls"] {
         let empty = |value: &Value| value.is_null() || *value == "" || *value == json!([]);
-        let (left, right) = (&message[field], &streamed[field]);
+        let left = &message[field];
+        let right = &streamed[field];
         assert!(left == right || (empty(left) && empty(right)), "{field}: {left} {right}");
     }
     assert_eq!(choice["finish_reason"], finish);
@@ -114,8 +115,8 @@ async fn tool_calls_are_parsed_in_both_modes() {
 async fn call_stays_in_content_without_tools_or_parser() {
     let output = "<tool_call>{\"name\": \"weather\"}</tool_call>";
     let cluster = cluster_with_output(output, FinishReason::Stop);
-    let (auto, off) =
-        (GatewayConfig::default(), GatewayConfig { tool_parser: ParserChoice::None, ..Default::default() });
+    let auto = GatewayConfig::default();
+    let off = GatewayConfig { tool_parser: ParserChoice::None, ..Default::default() };
     for (config, fields) in [
         (auto.clone(), json!({})),
         (auto, json!({"tools": weather_tools(), "tool_choice": "none"})),

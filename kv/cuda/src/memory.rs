@@ -103,7 +103,8 @@ impl DeviceMemory {
         let result = unsafe { sys::cuIpcGetMemHandle(&raw mut handle, self.inner.range.base) };
         result.result().operation("exporting an IPC memory handle")?;
         let handle = handle.reserved.map(|byte| byte.cast_unsigned());
-        let (boot_id, pid) = (boot_id()?, std::process::id());
+        let boot_id = boot_id()?;
+        let pid = std::process::id();
         Ok(IpcHandle { boot_id, pid, gpu: self.inner.gpu.uuid()?, len: self.len(), handle })
     }
 }

@@ -162,7 +162,8 @@ impl FreeList {
     }
 
     fn release(&mut self, offset: usize, len: usize) {
-        let (mut begin, mut end) = (offset, offset + len);
+        let mut begin = offset;
+        let mut end = offset + len;
         if let Some(next_len) = self.free.remove(&end) {
             end += next_len;
         }

@@ -98,7 +98,8 @@ impl Stream {
     /// Validates all spans, then copies them with one kernel launch. Destinations must not overlap.
     /// Both buffers stay alive until the copy completes, even if the fence is dropped.
     pub fn copy(&self, from: BufferRef<'_>, to: BufferRef<'_>, spans: &[Span]) -> Result<Fence, CudaError> {
-        let (from, to) = (from.memory(), to.memory());
+        let from = from.memory();
+        let to = to.memory();
         let list = spans::copy_list(from.range(), to.range(), spans)?;
         let slices = spans::slices_per_page(&list, self.gpu.min_grid_size());
         self.gpu.bind()?;
@@ -117,7 +118,8 @@ impl Stream {
     /// Like [`Stream::copy`], but copies a single, possibly unaligned span with the GPU's copy
     /// engine.
     pub fn copy_contiguous(&self, from: BufferRef<'_>, to: BufferRef<'_>, span: Span) -> Result<Fence, CudaError> {
-        let (from, to) = (from.memory(), to.memory());
+        let from = from.memory();
+        let to = to.memory();
         let addresses = (from.range().checked_address(span.from, span.len), to.range().checked_address(span.to, span.len));
         let (Some(src), Some(dst)) = addresses else { return Err(CudaError::OutOfBounds { page: 0 }) };
         let len = usize::try_from(span.len).map_err(|_| CudaError::OutOfBounds { page: 0 })?;
@@ -136,7 +138,9 @@ impl Stream {
         let result = self.scratch.allocate(list.len() * size_of::<u64>())?;
         let work = self.new_work(&[memory, &result]);
         if !list.is_empty() {
-            let (address, count, checksums) = (self.stage_page_list(&list, &work)?, list.len() as u32, result.range().base);
+            let address = self.stage_page_list(&list, &work)?;
+            let count = list.len() as u32;
+            let checksums = result.range().base;
             let mut launch = self.stream.launch_builder(self.gpu.checksum_kernel());
             launch.arg(&address).arg(&count).arg(&checksums);
             // SAFETY: the arguments match `checksum_kernel`, `work` keeps every listed range alive,

@@ -52,7 +52,8 @@ const SIZES: [usize; 12] = [256, 272, 512, 1008, 1024, 1040, 2048, 4096, 16_384,
 #[test]
 fn kernels_match_host_copy_and_checksum() {
     let dir = tempfile::tempdir().unwrap();
-    let (source, binary) = (dir.path().join("host.cpp"), dir.path().join("host"));
+    let source = dir.path().join("host.cpp");
+    let binary = dir.path().join("host");
     fs::write(dir.path().join("pages.cu"), starling_cuda::SOURCE).unwrap();
     fs::write(&source, HOST_HARNESS).unwrap();
     let build_output = Command::new("c++").args(["-O1", "-w", "-o"]).arg(&binary).arg(&source).output();

@@ -132,7 +132,9 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
     let batch: EngineBatch = rmp_serde::from_slice(payload)?;
     for event in &batch.events {
         let EngineEvent::Stored(stored) = event else { continue };
-        let (block_size, blocks, tokens) = (stored.block_size, stored.hashes.len(), stored.tokens.len());
+        let block_size = stored.block_size;
+        let blocks = stored.hashes.len();
+        let tokens = stored.tokens.len();
         if !(1..=MAX_BLOCK_SIZE).contains(&block_size) {
             return Err(EventDecodeError::InvalidBlockSize(block_size));
         }
@@ -306,7 +308,8 @@ impl<'de> Deserialize<'de> for EngineEvent {
                 Ok(fields.into_event(&kind))
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<EngineEvent, A::Error> {
-                let (mut kind, mut fields) = (None, EventFields::default());
+                let mut kind = None;
+                let mut fields = EventFields::default();
                 while let Some(name) = map.next_key::<String>()? {
                     match name.as_str() {
                         "type" => kind = Some(map.next_value::<String>()?),

@@ -59,7 +59,8 @@ impl StoredEventBuilder {
     }
 
     pub(super) fn flush(&mut self, out: &mut Vec<KvEvent>) {
-        let (parent, blocks) = (self.parent, std::mem::take(&mut self.blocks));
+        let parent = self.parent;
+        let blocks = std::mem::take(&mut self.blocks);
         if !blocks.is_empty() {
             out.push(match self.tier {
                 Tier::Device => KvEvent::Stored { parent, blocks },
@@ -72,7 +73,8 @@ impl StoredEventBuilder {
 /// Appends `tokens` and returns the hashes of the completed blocks with the new cursor.
 pub(super) fn advance_cursor(cursor: ChainCursor, tokens: &[TokenId], block_size: usize) -> (Box<[BlockHash]>, ChainCursor) {
     let pending = [&cursor.tail, tokens].concat();
-    let (mut parent, mut hashes) = (cursor.parent, Vec::with_capacity(pending.len() / block_size));
+    let mut parent = cursor.parent;
+    let mut hashes = Vec::with_capacity(pending.len() / block_size);
     let full_blocks = pending.chunks_exact(block_size);
     let tail = full_blocks.remainder().into();
     for block in full_blocks {

@@ -174,7 +174,8 @@ impl EventTranslator {
     }
 
     fn apply_stored(&mut self, apply_stored: &StoredBlocks, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
-        let (engine_block_size, router_block_size) = (apply_stored.block_size, self.block_size);
+        let engine_block_size = apply_stored.block_size;
+        let router_block_size = self.block_size;
         if engine_block_size == 0 || (engine_block_size % router_block_size != 0 && router_block_size % engine_block_size != 0) {
             return Err(BlockSizeMismatch { engine_block_size, router_block_size });
         }
@@ -188,7 +189,8 @@ impl EventTranslator {
             return Ok(());
         };
         let Some(mut cursor) = self.start_cursor(apply_stored) else { return Ok(()) };
-        let (mut parent, mut chain) = (apply_stored.parent, StoredEventBuilder::new(tier));
+        let mut parent = apply_stored.parent;
+        let mut chain = StoredEventBuilder::new(tier);
         for (index, (hash, tokens)) in apply_stored.hashes.iter().zip(apply_stored.tokens.chunks_exact(engine_block_size)).enumerate() {
             let remaining = count - index as u64;
             if !is_hashable(apply_stored, index) {

@@ -74,7 +74,8 @@ impl EventSequencer {
             // The engine restarted with an empty cache.
             self.translator.clear(&mut output.events);
             self.buffered.clear();
-            (self.next_seq, self.replay_requested) = (0, false);
+            self.next_seq = 0;
+            self.replay_requested = false;
         }
         self.buffered.entry(seq).or_insert(events);
         self.drain(&mut output.events)?;

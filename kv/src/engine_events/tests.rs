@@ -158,7 +158,8 @@ fn duplicate_engine_blocks_are_reference_counted() {
 fn shared_prefix_of_larger_engine_blocks_is_reference_counted() {
     let mut translator = EventTranslator::new(SEED, 2, 100);
     let store = |hash: u64, last: u32| serde_json::json!(["BlockStored", [hash], null, [1, 2, 3, last], 4]);
-    let (one, other) = (block_hashes(SEED, &[1, 2, 3, 4], 2), block_hashes(SEED, &[1, 2, 3, 5], 2));
+    let one = block_hashes(SEED, &[1, 2, 3, 4], 2);
+    let other = block_hashes(SEED, &[1, 2, 3, 5], 2);
     assert_eq!(apply(&mut translator, store(7, 4)), [KvEvent::Stored { parent: None, blocks: one.clone() }]);
     let second = KvEvent::Stored { parent: Some(one[0]), blocks: vec![other[1]] };
     assert_eq!(apply(&mut translator, store(8, 5)), [second]);
@@ -367,7 +368,8 @@ proptest! {
     #[test]
     fn published_hashes_match_engine_contents(ops in ops(), engine_block_size in prop::sample::select(vec![1usize, 2, 4, 8, 16])) {
         let router_block_size = 4;
-        let (mut engine, mut translator) = (ReferenceEngine::default(), EventTranslator::new(SEED, router_block_size, 10_000));
+        let mut engine = ReferenceEngine::default();
+        let mut translator = EventTranslator::new(SEED, router_block_size, 10_000);
         let mut published: BTreeSet<BlockHash> = BTreeSet::new();
         for op in &ops {
             for event in engine.apply(op, engine_block_size) {

@@ -37,9 +37,13 @@ fn sum([a, b]: [u64; 2]) -> u64 {
 pub(super) fn hash(parent_hash: u128, tokens: &[TokenId; 16]) -> u128 {
     let word = |index: usize| u64::from(tokens[2 * index]) | u64::from(tokens[2 * index + 1]) << 32;
     let pair = |index: usize| [word(2 * index), word(2 * index + 1)];
-    let (first, second, third, fourth) = (pair(0), pair(1), pair(2), pair(3));
+    let first = pair(0);
+    let second = pair(1);
+    let third = pair(2);
+    let fourth = pair(3);
     let parent = [parent_hash as u64, (parent_hash >> 64) as u64];
-    let (mut low, mut high) = (INPUT_BYTES.wrapping_mul(PRIME_1), 0u64);
+    let mut low = INPUT_BYTES.wrapping_mul(PRIME_1);
+    let mut high = 0u64;
     // Bytes 32 to 47 twice, then 16 to 31 with 48 to 63, then 0 to 15 with 64 to 79.
     low = low.wrapping_add(mix(second, 8)) ^ sum(second);
     high = high.wrapping_add(mix(second, 10)) ^ sum(second);

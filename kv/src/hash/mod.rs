@@ -222,7 +222,8 @@ impl Hasher for FoldHasher {
 
     fn write_u128(&mut self, key: u128) {
         // Folded multiply: every key bit affects both the low (bucket index) and high bits.
-        let (high, low) = ((key >> 64) as u64 ^ 0x9e37_79b9_7f4a_7c15, key as u64 ^ 0xd1b5_4a32_d192_ed03);
+        let high = (key >> 64) as u64 ^ 0x9e37_79b9_7f4a_7c15;
+        let low = key as u64 ^ 0xd1b5_4a32_d192_ed03;
         let product = u128::from(high) * u128::from(low);
         self.0 = (product >> 64) as u64 ^ product as u64;
     }

@@ -80,7 +80,8 @@ proptest! {
         block in 1usize..9,
     ) {
         let join = |tail: &[u32]| [shared.as_slice(), tail].concat();
-        let (left, right) = (join(&a), join(&b));
+        let left = join(&a);
+        let right = join(&b);
         let hashes = (block_hashes(HashSeed(1), &left, block), block_hashes(HashSeed(1), &right, block));
         let common = left.iter().zip(&right).take_while(|(x, y)| x == y).count() / block;
         prop_assert_eq!(hashes.0.len(), left.len() / block);

@@ -165,7 +165,8 @@ impl BlockStore {
             return;
         }
         let page = self.pages.get(page_id);
-        let (hashes, linked) = (&page.hashes, page.links);
+        let hashes = &page.hashes;
+        let linked = page.links;
         let orphans = (slots << 1) & linked & page.live & !slots;
         for offset in set_bits(slots & !linked) {
             self.heads.remove(Fingerprint::from_hash(hashes[offset]), page_id * PAGE_SLOTS as u32 + offset as u32, &self.pages);
@@ -178,7 +179,8 @@ impl BlockStore {
 
     /// Moves a live block to the open page, linked to `parent` if adjacent. Returns the new slot.
     pub(super) fn relocate(&mut self, page_id: u32, offset: usize, parent: Option<SlotId>, retired_lanes: u64) -> SlotId {
-        let (old, hash) = (page_id * PAGE_SLOTS as u32 + offset as u32, self.pages.get(page_id).hashes[offset]);
+        let old = page_id * PAGE_SLOTS as u32 + offset as u32;
+        let hash = self.pages.get(page_id).hashes[offset];
         let was_head = self.pages.get(page_id).links >> offset & 1 == 0;
         let new = self.pages.append(hash);
         let (target_page, target_offset) = split_slot(new);

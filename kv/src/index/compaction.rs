@@ -74,19 +74,23 @@ impl Shard {
 
     /// Moves a page's owned blocks to the open page and frees the page.
     fn evacuate_page(&mut self, page_id: u32) {
-        let (retired_lanes, live_lanes) = (self.sweeping | self.sweep_pending, self.live_lanes());
+        let retired_lanes = self.sweeping | self.sweep_pending;
+        let live_lanes = self.live_lanes();
         let page = self.blocks.pages.get(page_id);
-        let (live, links) = (page.live, page.links);
+        let live = page.live;
+        let links = page.links;
         let mut last: Option<(usize, u32)> = None;
         for offset in set_bits(live) {
             let page = self.blocks.pages.get(page_id);
-            let (owners, hash) = (page.owners(offset) & live_lanes, page.hashes[offset]);
+            let owners = page.owners(offset) & live_lanes;
+            let hash = page.hashes[offset];
             if owners == 0 {
                 continue;
             }
             let parent = last.filter(|(old, _)| *old + 1 == offset && links >> offset & 1 == 1).map(|(_, new)| new);
             let new = self.blocks.relocate(page_id, offset, parent, retired_lanes);
-            let (fingerprint, old) = (Fingerprint::from_hash(hash), page_id * PAGE_SLOTS as u32 + offset as u32);
+            let fingerprint = Fingerprint::from_hash(hash);
+            let old = page_id * PAGE_SLOTS as u32 + offset as u32;
             set_bits(owners).for_each(|lane| self.lanes[lane].table.relocate(fingerprint, old, new));
             last = Some((offset, new));
         }
@@ -110,7 +114,8 @@ impl Shard {
                 self.sweep_range = 0..self.blocks.pages.id_limit();
             }
             let Some(page_id) = self.sweep_range.next() else { return };
-            let (retired_lanes, live_lanes) = (self.sweeping | self.sweep_pending, self.live_lanes());
+            let retired_lanes = self.sweeping | self.sweep_pending;
+            let live_lanes = self.live_lanes();
             let unowned = self.blocks.pages.get_mut(page_id).map_or(0, |page| page.remove_lanes(retired_lanes, live_lanes));
             if unowned != 0 {
                 self.blocks.free_slots(page_id, unowned);
@@ -142,7 +147,10 @@ impl Shard {
     pub(super) fn reset_storage(&mut self) {
         self.blocks = super::blocks::BlockStore::default();
         self.lanes.iter_mut().for_each(|lane| lane.table = SlotTable::default());
-        (self.sweeping, self.sweep_pending, self.compaction_cursor, self.sweep_range) = (0, 0, 0, 0..0);
+        self.sweeping = 0;
+        self.sweep_pending = 0;
+        self.compaction_cursor = 0;
+        self.sweep_range = 0..0;
         self.eviction_queue.clear();
     }
 
@@ -186,10 +194,14 @@ impl Shard {
     }
 
     fn evict_from(&mut self, page_id: u32, lane: usize, max_entries: usize) -> usize {
-        let (bit, live_lanes) = (1 << lane, self.live_lanes());
+        let bit = 1 << lane;
+        let live_lanes = self.live_lanes();
         let Some(page) = self.blocks.pages.get_mut(page_id) else { return 0 };
         let referenced = *page.referenced.get_mut();
-        let (mut evicted, mut removed, mut unowned, mut spared) = (0, 0u64, 0u64, 0u64);
+        let mut evicted = 0;
+        let mut removed = 0u64;
+        let mut unowned = 0u64;
+        let mut spared = 0u64;
         for offset in (0..PAGE_SLOTS).rev() {
             if evicted >= max_entries {
                 break;

@@ -35,7 +35,8 @@ pub(super) struct Fingerprint(u64);
 impl Fingerprint {
     pub(super) fn from_hash(hash: BlockHash) -> Self {
         // A folded multiply distributes even sequential hashes.
-        let (high, low) = ((hash.0 >> 64) as u64 ^ 0x9e37_79b9_7f4a_7c15, hash.0 as u64 ^ 0xd1b5_4a32_d192_ed03);
+        let high = (hash.0 >> 64) as u64 ^ 0x9e37_79b9_7f4a_7c15;
+        let low = hash.0 as u64 ^ 0xd1b5_4a32_d192_ed03;
         let product = u128::from(high) * u128::from(low);
         Self((product >> 64) as u64 ^ product as u64)
     }
@@ -84,7 +85,8 @@ impl Bucket {
     /// Reconstructs an entry's partial fingerprint given this bucket's `index`. Returns `None` for
     /// a displaced entry.
     fn fingerprint(&self, way: usize, index: usize) -> Option<Fingerprint> {
-        let (tag, prefix) = (u64::from(self.bytes[way]), u64::from(self.bytes[PREFIX_OFFSET + way]));
+        let tag = u64::from(self.bytes[way]);
+        let prefix = u64::from(self.bytes[PREFIX_OFFSET + way]);
         let is_displaced = self.read_u16(DISPLACED_OFFSET) >> way & 1 == 1;
         (!is_displaced).then_some(Fingerprint(prefix << (64 - PREFIX_BITS) | tag << 16 | index as u64))
     }
@@ -175,7 +177,8 @@ fn match_byte(bytes: &[u8; 16], needle: u8) -> u32 {
         use std::arch::x86_64::_mm_set_epi64x;
         use std::arch::x86_64::_mm_set1_epi8;
         let packed = u128::from_le_bytes(*bytes);
-        let (high, low) = ((packed >> 64) as i64, packed as i64);
+        let high = (packed >> 64) as i64;
+        let low = packed as i64;
         // SAFETY: these instructions are part of every x86-64 processor, and they read no memory.
         let matches = unsafe { _mm_movemask_epi8(_mm_cmpeq_epi8(_mm_set_epi64x(high, low), _mm_set1_epi8(needle as i8))) };
         matches as u32
@@ -350,7 +353,8 @@ impl SlotTable {
     #[inline]
     pub(super) fn insert(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
         self.len += 1;
-        let (index, mask) = (self.segment_of(fingerprint), self.mask);
+        let index = self.segment_of(fingerprint);
+        let mask = self.mask;
         let segment = &mut self.segments[index];
         let bucket = &mut segment.buckets[fingerprint.bucket(mask)];
         let free = bucket.match_tag(0);
@@ -396,7 +400,8 @@ impl SlotTable {
     /// Removes an entry if present.
     #[inline]
     pub(super) fn remove(&mut self, fingerprint: Fingerprint, slot: u32, hashes: &impl HashSource) {
-        let (index, mask) = (self.segment_of(fingerprint), self.mask);
+        let index = self.segment_of(fingerprint);
+        let mask = self.mask;
         let segment = &mut self.segments[index];
         let bucket = &mut segment.buckets[fingerprint.bucket(mask)];
         let found = bucket.match_tag(fingerprint.tag());

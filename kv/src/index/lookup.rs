@@ -49,7 +49,9 @@ impl Shard {
     /// Calls `visit(page, offset, len, depth)` for each contiguous run of `chain` until it returns
     /// `false` or a block is missing. Returns the number of blocks visited.
     fn for_each_run(&self, chain: &[BlockHash], mut visit: impl FnMut(&Page, usize, usize, usize) -> bool) -> usize {
-        let (mut depth, mut next_slot, mut prefetch_cursor) = (0, None, PrefetchCursor::default());
+        let mut depth = 0;
+        let mut next_slot = None;
+        let mut prefetch_cursor = PrefetchCursor::default();
         while depth < chain.len() {
             let hash = chain[depth];
             let Some(slot) = next_slot.take().or_else(|| self.blocks.find_head(Fingerprint::from_hash(hash), hash)) else { break };
@@ -79,11 +81,13 @@ impl Shard {
     /// Slow path for shards with offloaded blocks.
     fn match_prefix_tiered(&self, chain: &[BlockHash], candidates: u64, mut on_match: impl FnMut(usize, LaneOverlap)) {
         let mut overlaps = [LaneOverlap::default(); LANES];
-        let (mut matching, mut device) = (self.active & candidates, self.active & candidates);
+        let mut matching = self.active & candidates;
+        let mut device = self.active & candidates;
         let depth = self.for_each_run(chain, |page, offset, len, depth| {
             for k in 0..len {
                 let on_device = page.device[offset + k];
-                let (host, disk) = (page.owners_on(Tier::Host, offset + k), page.owners_on(Tier::Disk, offset + k));
+                let host = page.owners_on(Tier::Host, offset + k);
+                let disk = page.owners_on(Tier::Disk, offset + k);
                 set_bits(device & !on_device).for_each(|lane| overlaps[lane].device = (depth + k) as u32);
                 device &= on_device;
                 let dropped = matching & !(on_device | host | disk);

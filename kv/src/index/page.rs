@@ -131,7 +131,8 @@ impl Page {
             return max_len;
         }
         // Binary search for the first mismatch.
-        let (mut equal, mut differs) = (0, max_len - 1);
+        let mut equal = 0;
+        let mut differs = max_len - 1;
         while differs - equal > 1 {
             let middle = equal.midpoint(differs);
             if self.hashes[offset + middle] == chain[middle] { equal = middle } else { differs = middle }
@@ -175,7 +176,8 @@ impl Page {
 
     pub(super) fn set_offloaded(&mut self, offset: usize, host: u64, disk: u64) {
         let offloaded = self.offloaded_mut();
-        (offloaded.host[offset], offloaded.disk[offset]) = (host, disk);
+        offloaded.host[offset] = host;
+        offloaded.disk[offset] = disk;
     }
 
     fn offloaded_mut(&mut self) -> &mut OffloadOwners {
@@ -226,7 +228,8 @@ impl Page {
         if tier != Tier::Device || self.offloaded.is_some() {
             return self.remove_owner_run_tiered(tier, offset, len, lane_bit, live_lanes);
         }
-        let (mut removed, mut unowned) = (0, 0);
+        let mut removed = 0;
+        let mut unowned = 0;
         for (k, owners) in self.device[offset..offset + len].iter_mut().enumerate() {
             removed |= u64::from(*owners & lane_bit != 0) << (offset + k);
             *owners &= !lane_bit;
@@ -237,7 +240,9 @@ impl Page {
     }
 
     fn remove_owner_run_tiered(&mut self, tier: Tier, offset: usize, len: usize, lane_bit: u64, live_lanes: u64) -> (u64, u64, u64) {
-        let (mut removed, mut fully_removed, mut unowned) = (0, 0, 0);
+        let mut removed = 0;
+        let mut fully_removed = 0;
+        let mut unowned = 0;
         for offset in offset..offset + len {
             if !self.remove_owner(tier, offset, lane_bit) {
                 continue;
@@ -287,7 +292,8 @@ impl Page {
         }
         self.device[offset] = 0;
         if let Some(offloaded) = &mut self.offloaded {
-            (offloaded.host[offset], offloaded.disk[offset]) = (0, 0);
+            offloaded.host[offset] = 0;
+            offloaded.disk[offset] = 0;
         }
         *self.referenced.get_mut() &= !(1 << offset);
     }

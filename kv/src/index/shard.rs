@@ -131,7 +131,8 @@ impl Shard {
         let table = std::mem::take(&mut state.table);
         let retired = std::mem::replace(state, Lane { table, ..Lane::default() });
         let blocks_on = |tier: Tier| retired.summaries[tier as usize].blocks;
-        let (device, offloaded) = (blocks_on(Tier::Device), blocks_on(Tier::Host) + blocks_on(Tier::Disk));
+        let device = blocks_on(Tier::Device);
+        let offloaded = blocks_on(Tier::Host) + blocks_on(Tier::Disk);
         self.entries -= device + offloaded;
         self.offloaded -= offloaded;
         self.active &= !(1 << lane);
@@ -207,9 +208,11 @@ impl Shard {
         chain: &[BlockHash],
         fingerprints: &[Fingerprint],
     ) -> usize {
-        let (mut added, mut offset) = (0, 0);
+        let mut added = 0;
+        let mut offset = 0;
         while offset < chain.len() {
-            let (hash, fingerprint) = (chain[offset], fingerprints[offset]);
+            let hash = chain[offset];
+            let fingerprint = fingerprints[offset];
             let existing = self.find_existing(*parent_slot, hash, fingerprint);
             let slot = existing.unwrap_or_else(|| self.blocks.add(*parent_slot, hash, fingerprint));
             added += self.add_owner(target, slot, &chain[offset..=offset], &fingerprints[offset..]);
@@ -249,7 +252,8 @@ impl Shard {
             let added = page.add_owner_run(offset, hashes.len(), lane_bit);
             (added, added)
         } else {
-            let (mut newly_owned, mut added) = (0u64, 0u64);
+            let mut newly_owned = 0u64;
+            let mut added = 0u64;
             for k in 0..hashes.len() {
                 newly_owned |= u64::from(page.owners(offset + k) & lane_bit == 0) << k;
                 added |= u64::from(page.add_owner(tier, offset + k, lane_bit)) << k;
@@ -278,7 +282,8 @@ impl Shard {
         readers_waiting: impl Fn() -> bool,
     ) -> Result<WriteProgress, LaneRetired> {
         self.lane(target.lane, target.generation)?;
-        let (mut last, mut pending_free) = (None, (0, 0));
+        let mut last = None;
+        let mut pending_free = (0, 0);
         let progress = self.write_batches(
             hashes,
             readers_waiting,
@@ -304,13 +309,16 @@ impl Shard {
         pending_free: &mut (u32, u64),
     ) -> usize {
         let LaneTarget { lane, tier, .. } = target;
-        let (lane_bit, live_lanes) = (1 << lane, self.live_lanes());
+        let lane_bit = 1 << lane;
+        let live_lanes = self.live_lanes();
         let Self { blocks, lanes, .. } = self;
         let Lane { summaries, table, .. } = &mut lanes[lane];
         let digests = &mut summaries[tier as usize].digests;
-        let (mut removed, mut k) = (0, 0);
+        let mut removed = 0;
+        let mut k = 0;
         while k < hashes.len() {
-            let (hash, fingerprint) = (hashes[k], fingerprints[k]);
+            let hash = hashes[k];
+            let fingerprint = fingerprints[k];
             let adjacent = last.and_then(|last| find_adjacent(blocks, last, hash));
             let Some(slot) = adjacent.or_else(|| blocks.find_in_table(table, fingerprint, hash)) else {
                 k += 1;
@@ -364,7 +372,8 @@ impl Shard {
         for page_id in 0..self.blocks.pages.id_limit() {
             let page = self.blocks.pages.get(page_id);
             for offset in set_bits(page.live) {
-                let (slot, hash) = (page_id * PAGE_SLOTS as u32 + offset as u32, page.hashes[offset]);
+                let slot = page_id * PAGE_SLOTS as u32 + offset as u32;
+                let hash = page.hashes[offset];
                 for lane in set_bits(page.owners(offset) & self.live_lanes()) {
                     let found = self.blocks.find_in_table(&self.lanes[lane].table, Fingerprint::from_hash(hash), hash);
                     assert_eq!(found, Some(slot), "lane table is missing an owned block");

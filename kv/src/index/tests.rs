@@ -78,7 +78,8 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
         (0..10).map(|n| if n == 6 { KvEvent::Removed { blocks: chain(2, 1) } } else { stored(&chain(n, 2)) }).collect();
     let batch =
         |n: usize| EventBatch { worker: worker(0), incarnation: INCARNATION, seq: n as u64, events: vec![events[n].clone()] };
-    let (index, reference) = (index_with_workers(1), index_with_workers(1));
+    let index = index_with_workers(1);
+    let reference = index_with_workers(1);
     apply(&reference, &events);
     let mut cursor = EventCursor::new(INCARNATION);
     let mut resyncs = 0;
@@ -357,7 +358,8 @@ fn tiers_and_ranks_are_tracked_separately() {
 
 #[test]
 fn repair_resyncs_only_mismatched_buckets() {
-    let (index, reference) = (index_with_workers(1), index_with_workers(1));
+    let index = index_with_workers(1);
+    let reference = index_with_workers(1);
     let blocks = chain(1, 300);
     for replica in [&index, &reference] {
         apply_to_cache(replica, 0, CacheId::default(), &stored(&blocks));
@@ -365,7 +367,8 @@ fn repair_resyncs_only_mismatched_buckets() {
     // The index missed one removal and one store.
     apply_to_cache(&reference, 0, CacheId::default(), &KvEvent::Removed { blocks: vec![blocks[17]] });
     apply_to_cache(&reference, 0, CacheId::default(), &stored(&chain(2, 1)));
-    let (actual, expected) = (index.digests(&worker(0), CacheId::default()), reference.digests(&worker(0), CacheId::default()));
+    let actual = index.digests(&worker(0), CacheId::default());
+    let expected = reference.digests(&worker(0), CacheId::default());
     let buckets: Vec<usize> = actual.differing_buckets(&expected).collect();
     assert!((1..=2).contains(&buckets.len()), "{buckets:?}");
     for bucket in buckets {
@@ -395,7 +398,8 @@ fn churn_preserves_matches_and_reclaims_memory() {
         let cached = &mut naive[usize::from(w)];
         match next(10) {
             0..6 => {
-                let (id, blocks) = (next(400) as u32, 1 + next(90) as usize);
+                let id = next(400) as u32;
+                let blocks = 1 + next(90) as usize;
                 cached.retain(|(other, old)| *other != id || *old > blocks);
                 if !cached.iter().any(|(other, _)| *other == id) {
                     cached.push((id, blocks));
@@ -458,7 +462,8 @@ fn concurrent_readers_see_consistent_depths() {
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..2u16)
             .map(|half| {
-                let (index, chains) = (&index, &chains);
+                let index = &index;
+                let chains = &chains;
                 scope.spawn(move || {
                     for round in 0..400usize {
                         let w = half + 2 * (round % 4) as u16;

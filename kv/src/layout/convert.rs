@@ -70,7 +70,9 @@ impl KvLayout {
 
     /// Locates the key (`kv == 0`) or value (`kv == 1`) vector of a rank-local head.
     fn row(&self, layer: usize, kv: usize, token: usize, head: usize) -> StridedRow {
-        let (heads, dim, tokens) = (self.kv_heads as usize, self.head_dim as usize, self.block_size as usize);
+        let heads = self.kv_heads as usize;
+        let dim = self.head_dim as usize;
+        let tokens = self.block_size as usize;
         let (start, stride) = match self.order {
             KvOrder::LayerKvTokenHeadDim => ((((layer * 2 + kv) * tokens + token) * heads + head) * dim, 1),
             KvOrder::LayerKvHeadTokenDim => ((((layer * 2 + kv) * heads + head) * tokens + token) * dim, 1),
@@ -102,7 +104,8 @@ pub fn convert(
     target: &mut BlockView<'_, &mut [u8]>,
     tokens: usize,
 ) -> Result<usize, LayoutError> {
-    let (from, to) = (source.layout.validated()?, target.layout.validated()?);
+    let from = source.layout.validated()?;
+    let to = target.layout.validated()?;
     if let LayoutCompatibility::Incompatible(reasons) = to.compatibility(&from) {
         return Err(LayoutError::Incompatible(reasons));
     }
@@ -138,12 +141,14 @@ fn copy_row(
     width: usize,
 ) {
     if read.stride == 1 && write.stride == 1 {
-        let (from, to) = (read.start * width, write.start * width);
+        let from = read.start * width;
+        let to = write.start * width;
         target[to..to + dim * width].copy_from_slice(&source[from..from + dim * width]);
         return;
     }
     for d in 0..dim {
-        let (from, to) = ((read.start + d * read.stride) * width, (write.start + d * write.stride) * width);
+        let from = (read.start + d * read.stride) * width;
+        let to = (write.start + d * write.stride) * width;
         target[to..to + width].copy_from_slice(&source[from..from + width]);
     }
 }
@@ -156,7 +161,9 @@ mod tests {
     use crate::layout::KvDtype;
 
     fn layout(order: KvOrder, block_size: u32, tp_rank: u32, tp_size: u32) -> KvLayout {
-        let (layers, head_dim, dtype) = (2, 2, KvDtype::F16);
+        let layers = 2;
+        let head_dim = 2;
+        let dtype = KvDtype::F16;
         KvLayout { layers, kv_heads: 4 / tp_size, head_dim, dtype, block_size, order, tp_rank, tp_size }
     }
 
@@ -224,7 +231,9 @@ mod tests {
     }
 
     fn scalar_head_layout(block_size: u32, tp_rank: u32, tp_size: u32) -> KvLayout {
-        let (layers, head_dim, dtype) = (1, 1, KvDtype::F8E4m3);
+        let layers = 1;
+        let head_dim = 1;
+        let dtype = KvDtype::F8E4m3;
         KvLayout { layers, kv_heads: 4 / tp_size, head_dim, dtype, block_size, order: ORDERS[0], tp_rank, tp_size }
     }
 
@@ -240,9 +249,11 @@ mod tests {
         for (from_size, to_size) in sizes.iter().flat_map(|from| sizes.map(|to| (*from, to))) {
             for rank in 0..to_size {
                 let to = scalar_head_layout(2, rank, to_size);
-                let (mut bytes, mut heads) = (vec![255; to.block_bytes()], 0);
+                let mut bytes = vec![255; to.block_bytes()];
+                let mut heads = 0;
                 for from_rank in 0..from_size {
-                    let (from, source) = (scalar_head_layout(2, from_rank, from_size), shard_bytes((from_rank, from_size)));
+                    let from = scalar_head_layout(2, from_rank, from_size);
+                    let source = shard_bytes((from_rank, from_size));
                     let source = BlockView { layout: &from, bytes: source.as_slice(), token_offset: 0 };
                     let mut target = BlockView { layout: &to, bytes: bytes.as_mut_slice(), token_offset: 0 };
                     heads += convert(&source, &mut target, 2).expect("converts");
@@ -254,7 +265,8 @@ mod tests {
 
     #[test]
     fn block_size_conversion_round_trips() {
-        let (small, large) = (scalar_head_layout(2, 0, 1), scalar_head_layout(4, 0, 1));
+        let small = scalar_head_layout(2, 0, 1);
+        let large = scalar_head_layout(4, 0, 1);
         let mut bytes = vec![255; large.block_bytes()];
         for first in [0, 2] {
             let source = digits(first..first + 2, 0..4);
@@ -290,7 +302,8 @@ mod tests {
         assert_eq!(compare(KvLayout { dtype: KvDtype::Bf16, ..local }), (false, vec!["dtype"]));
         assert_eq!(compare(KvLayout { layers: 3, ..local }), (false, vec!["layers"]));
         assert_eq!(compare(KvLayout { kv_heads: 8, ..local }), (false, vec!["kv_heads"]));
-        let (two, three) = (layout(ORDERS[0], 16, 0, 2), KvLayout { kv_heads: 4, tp_size: 3, ..local });
+        let two = layout(ORDERS[0], 16, 0, 2);
+        let three = KvLayout { kv_heads: 4, tp_size: 3, ..local };
         assert!(!summarize(two.compatibility(&three)).0);
         assert!(local.differs_only_in_order(&layout(ORDERS[2], 16, 0, 1)) && !local.differs_only_in_order(&local));
         assert!(!local.differs_only_in_order(&layout(ORDERS[2], 32, 0, 1)));

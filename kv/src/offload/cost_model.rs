@@ -134,12 +134,15 @@ impl FetchCostModel {
     pub(super) fn plan_fetch(&mut self, query: FetchQuery<'_>) -> Option<FetchPlan> {
         let compute = self.compute.ms * query.block_size as f64;
         let latency = self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
-        let (mut cost, mut saved, mut best) = (0.0, 0.0, (0.0, 0));
+        let mut cost = 0.0;
+        let mut saved = 0.0;
+        let mut best = (0.0, 0);
         let mut disk_used = false;
         for (index, tier) in query.chain.iter().enumerate() {
             cost += self.block_ms(*tier, query.block_bytes);
             if *tier == Tier::Disk && !disk_used {
-                (cost, disk_used) = (cost + latency, true);
+                cost = cost + latency;
+                disk_used = true;
             }
             saved += compute;
             if saved - cost > best.0 {
@@ -169,7 +172,8 @@ mod tests {
     use super::*;
 
     fn query(chain: &[Tier]) -> FetchQuery<'_> {
-        let (oldest_read_age, now) = (Duration::ZERO, Duration::from_secs(1));
+        let oldest_read_age = Duration::ZERO;
+        let now = Duration::from_secs(1);
         FetchQuery { chain, block_bytes: 1 << 20, block_size: 16, queued_reads: 0, oldest_read_age, now }
     }
 

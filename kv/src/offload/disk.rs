@@ -193,7 +193,8 @@ impl IndexLog {
 
     /// Atomically replaces the log with a snapshot of `entries`.
     fn rewrite(&mut self, spec: &OffloadBlockSpec, entries: &[(BlockHash, SlotEntry)]) -> io::Result<()> {
-        let (new, path) = (self.dir.join("index.new"), self.dir.join("index"));
+        let new = self.dir.join("index.new");
+        let path = self.dir.join("index");
         let mut bytes = Vec::with_capacity((entries.len() + 1) * RECORD_BYTES);
         bytes.extend(index_header(spec));
         entries.iter().for_each(|(hash, stored)| bytes.extend(IndexRecord::Put(*hash, *stored).to_bytes()));
@@ -201,7 +202,8 @@ impl IndexLog {
         let file = OpenOptions::new().append(true).open(&new)?;
         file.sync_data()?;
         fs::rename(&new, &path)?;
-        (self.file, self.records) = (Some(file), entries.len());
+        self.file = Some(file);
+        self.records = entries.len();
         Ok(())
     }
 }

@@ -113,7 +113,8 @@ impl IndexRecord {
         let mut record = [0; RECORD_BYTES];
         match self {
             Self::Put(hash, stored) => {
-                (record[8], record[9]) = (1, u8::from(stored.parent.is_some()));
+                record[8] = 1;
+                record[9] = u8::from(stored.parent.is_some());
                 write_bytes(&mut record, 12, &stored.slot.to_le_bytes());
                 write_bytes(&mut record, 16, &hash.0.to_le_bytes());
                 write_bytes(&mut record, 32, &stored.parent.map_or(0, |parent| parent.0).to_le_bytes());
@@ -136,7 +137,8 @@ impl IndexRecord {
         match record[8] {
             1 => {
                 let parent = (record[9] == 1).then(|| BlockHash(u128::from_le_bytes(read_array(record, 32))));
-                let (slot, checksum) = (SlotId::from_le_bytes(read_array(record, 12)), u64::from_le_bytes(read_array(record, 48)));
+                let slot = SlotId::from_le_bytes(read_array(record, 12));
+                let checksum = u64::from_le_bytes(read_array(record, 48));
                 Some(Self::Put(hash, SlotEntry { slot, parent, checksum }))
             }
             2 => Some(Self::Remove(hash)),
@@ -209,7 +211,8 @@ mod tests {
 
     fn block() -> OffloadedBlock {
         let bytes: Vec<u8> = (0..100).collect();
-        let (hash, parent) = (BlockHash(5), Some(BlockHash(4)));
+        let hash = BlockHash(5);
+        let parent = Some(BlockHash(4));
         OffloadedBlock { hash, parent, tokens: vec![1, 2, 3].into(), bytes: bytes.into() }
     }
 
@@ -248,10 +251,8 @@ mod tests {
 
     #[test]
     fn last_record_wins_per_slot_and_block() {
-        let (put, remove) = (
-            |hash, slot| IndexRecord::Put(BlockHash(hash), SlotEntry { slot, parent: None, checksum: 0 }),
-            |hash| IndexRecord::Remove(BlockHash(hash)),
-        );
+        let put = |hash, slot| IndexRecord::Put(BlockHash(hash), SlotEntry { slot, parent: None, checksum: 0 });
+        let remove = |hash| IndexRecord::Remove(BlockHash(hash));
         let replayed = |records: &[IndexRecord]| -> Vec<(u128, SlotId)> {
             replay_records(records).into_iter().map(|(hash, stored)| (hash.0, stored.slot)).collect()
         };

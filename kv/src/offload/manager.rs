@@ -353,7 +353,8 @@ impl OffloadManager {
     /// Completes a write and returns its index records. `written` is the checksum, or `None` on
     /// failure.
     pub(super) fn complete_write(&mut self, job: &WriteJob, now: Duration, written: Option<u64>) -> Vec<IndexRecord> {
-        let (hash, parent) = (job.block.hash, job.block.parent);
+        let hash = job.block.hash;
+        let parent = job.block.parent;
         self.pending_writes.remove(&hash);
         let mut records: Vec<IndexRecord> = job.evicted.map(IndexRecord::Remove).into_iter().collect();
         match written {

@@ -97,7 +97,9 @@ impl TierSlots {
             if meta.state == SlotState::Stored || slots.by_hash.contains_key(hash) {
                 continue;
             }
-            let (parent, checksum, last_used) = (entry.parent, entry.checksum, slots.tick);
+            let parent = entry.parent;
+            let checksum = entry.checksum;
+            let last_used = slots.tick;
             *meta = SlotMeta { state: SlotState::Stored, hash: *hash, parent, checksum, last_used, readers: 0 };
             slots.by_hash.insert(*hash, entry.slot);
             slots.lru.insert((last_used, entry.slot));
@@ -197,7 +199,10 @@ impl TierSlots {
         }
         self.tick += 1;
         self.writing -= 1;
-        (meta.state, meta.parent, meta.checksum, meta.last_used) = (SlotState::Stored, parent, checksum, self.tick);
+        meta.state = SlotState::Stored;
+        meta.parent = parent;
+        meta.checksum = checksum;
+        meta.last_used = self.tick;
         self.by_hash.insert(meta.hash, slot);
         self.lru.insert((meta.last_used, slot));
         true
@@ -348,7 +353,8 @@ mod tests {
             let mut sketch = FrequencySketch::new(4);
             let mut slots = TierSlots::new(num_slots);
             let mut model = std::collections::HashMap::new();
-            let (mut writing, mut pinned): (Vec<(SlotId, u64)>, Vec<SlotId>) = (Vec::new(), Vec::new());
+            let mut writing: Vec<(SlotId, u64)> = Vec::new();
+            let mut pinned: Vec<SlotId> = Vec::new();
             for (n, kind) in steps {
                 match kind {
                     0 | 1 => match slots.allocate(block(n), &sketch) {

@@ -87,7 +87,8 @@ impl BlockPool {
         self.unmark_evictable(slot);
         self.transition(slot, BlockTransition::Evict);
         let block = &mut self.blocks[slot.0 as usize];
-        let (hash, parent) = (block.hash.take(), block.parent.take());
+        let hash = block.hash.take();
+        let parent = block.parent.take();
         if let Some(hash) = hash {
             self.cached.remove(&hash);
             self.digest.toggle(hash);

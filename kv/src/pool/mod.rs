@@ -292,7 +292,10 @@ impl BlockPool {
             parent.depth + 1
         });
         let block = &mut self.blocks[slot.0 as usize];
-        (block.hash, block.parent, block.depth, block.hits) = (Some(key.hash), key.parent, depth, 0);
+        block.hash = Some(key.hash);
+        block.parent = key.parent;
+        block.depth = depth;
+        block.hits = 0;
         let offset = slot.0 as usize * self.block_size;
         self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);
         self.cached.insert(key.hash, slot);

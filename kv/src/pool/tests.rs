@@ -134,7 +134,8 @@ fn hash_collision_is_a_miss() {
 #[test]
 fn import_requires_parent_and_is_idempotent() {
     let mut pool = BlockPool::new(2, BLOCK_SIZE);
-    let (first, second) = (BlockHash(1), BlockHash(2));
+    let first = BlockHash(1);
+    let second = BlockHash(2);
     assert_eq!(pool.import_block(second, Some(first), &[0; 4]), Err(PoolImportError::MissingParent(first)));
     assert_eq!(pool.import_block(first, None, &[0; 3]), Err(PoolImportError::WrongLength { tokens: 3, block_size: BLOCK_SIZE }));
     assert!(matches!(pool.import_block(first, None, &[0; 4]), Ok(ImportOutcome::Allocated(_))));

@@ -237,7 +237,8 @@ const MAX_SEGMENT_PAGES: usize = 256;
 
 /// Splits pages into segments. Both peers compute the same split, so boundaries need not be sent.
 pub(crate) fn segments(page_len: impl Fn(usize) -> u32, num_pages: usize) -> impl Iterator<Item = Segment> {
-    let (mut index, mut page_offset) = (0, 0_u32);
+    let mut index = 0;
+    let mut page_offset = 0_u32;
     std::iter::from_fn(move || {
         if index >= num_pages {
             return None;
@@ -249,7 +250,8 @@ pub(crate) fn segments(page_len: impl Fn(usize) -> u32, num_pages: usize) -> imp
             (index, page_offset) = if bytes == remaining { (index + 1, 0) } else { (index, page_offset + bytes) };
             return Some(segment);
         }
-        let (first, mut bytes) = (index, 0);
+        let first = index;
+        let mut bytes = 0;
         while index < num_pages && index - first < MAX_SEGMENT_PAGES && bytes + page_len(index).min(MAX_SEGMENT_BYTES + 1) <= MAX_SEGMENT_BYTES {
             bytes += page_len(index);
             index += 1;

@@ -94,7 +94,8 @@ impl Fabric {
             listener.set_nonblocking(true)?;
         }
         let advertised = tcp.as_ref().and_then(|listener| server::advertised_addr(listener, config.advertise));
-        let (mut backend, mut ucx_version) = (None, Err("not enabled".to_owned()));
+        let mut backend = None;
+        let mut ucx_version = Err("not enabled".to_owned());
         if let Some(control) = advertised.filter(|_| is_enabled(TransportKind::Ucx)) {
             ucx_version = match UcxTransport::start(&host, &config.ucx, control, &boot_id) {
                 Ok(started) => {

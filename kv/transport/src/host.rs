@@ -118,7 +118,8 @@ impl Host {
         let probe = Region::shared("starling-kv-probe", PROBE_BYTES)?;
         probe.populate()?;
         let grants = Arc::new(GrantTable::new());
-        let (direction, ranges) = (Direction::Pull, std::iter::once(0..PROBE_BYTES as u64).collect());
+        let direction = Direction::Pull;
+        let ranges = std::iter::once(0..PROBE_BYTES as u64).collect();
         let century = Duration::from_secs(100 * 365 * 86_400);
         grants.issue(Grant { token: connect_token, direction, region: PROBE_REGION, ranges, expires: Instant::now() + century })?;
         let shutdown = ShutdownSignal { wake_event: WakeEvent::new()?, triggered: AtomicBool::new(false) };

@@ -84,7 +84,8 @@ impl Region {
     /// transport cannot serve this region.
     pub fn private(len: usize) -> Result<Self, TransferError> {
         let len = len.max(1);
-        let (protection, flags) = (mm::ProtFlags::READ | mm::ProtFlags::WRITE, mm::MapFlags::PRIVATE);
+        let protection = mm::ProtFlags::READ | mm::ProtFlags::WRITE;
+        let flags = mm::MapFlags::PRIVATE;
         // SAFETY: a new mapping at an address that the kernel chooses.
         let base = unsafe { mm::mmap_anonymous(ptr::null_mut(), len, protection, flags)? };
         #[cfg(not(miri))]

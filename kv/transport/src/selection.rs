@@ -68,7 +68,8 @@ pub(crate) fn connect_fastest(fabric: &Fabric, peer: &RegionDescriptor) -> Resul
         return fabric.connect(peer, TransportKind::Mem);
     }
     let mut last_error = TransferError::Unreachable("no transport in common".to_owned());
-    let (mut sessions, mut rates) = (Vec::new(), Vec::new());
+    let mut sessions = Vec::new();
+    let mut rates = Vec::new();
     for kind in [TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp] {
         let has_shm = sessions.iter().any(|session: &Session| session.kind() == TransportKind::Shm);
         if !is_supported(kind) || (kind == TransportKind::Tcp && has_shm) {

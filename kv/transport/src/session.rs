@@ -98,7 +98,8 @@ impl Session {
         make_client: impl FnOnce() -> W + Send + 'static,
     ) -> Result<Self, TransferError> {
         let (jobs, queue) = sync_channel(MAX_QUEUED_BATCHES);
-        let (closing, current) = (AtomicBool::new(false), Mutex::new(None));
+        let closing = AtomicBool::new(false);
+        let current = Mutex::new(None);
         let shared = SessionState { wake_event: Arc::new(WakeEvent::new()?), closing, current, bandwidth: BandwidthEstimator::default() };
         let shared = Arc::new(shared);
         let thread = thread::Builder::new().name(format!("kv-{kind}"));
@@ -190,7 +191,8 @@ fn run_session(mut client: impl TransportClient, queue: &Receiver<(Batch, Arc<Tr
         }
         let start = Instant::now();
         let outcome = progress.check_active().and_then(|()| client.run(&batch, &progress));
-        let (bytes, elapsed) = (batch.bytes(), start.elapsed());
+        let bytes = batch.bytes();
+        let elapsed = start.elapsed();
         if outcome.is_ok() && bytes >= MIN_BANDWIDTH_SAMPLE_BYTES {
             shared.bandwidth.record(bytes, elapsed);
         }

@@ -108,7 +108,8 @@ impl TransportClient for ShmClient {
         let socket = match self.socket.take().filter(|socket| !is_closed(socket.as_fd())) {
             Some(socket) => socket,
             None => {
-                (self.response_pending, self.deferred_end) = (false, None);
+                self.response_pending = false;
+                self.deferred_end = None;
                 sockets::connect_unix(&self.socket_name, progress)?
             }
         };

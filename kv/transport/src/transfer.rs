@@ -55,8 +55,11 @@ pub(crate) struct TransferProgress {
 impl TransferProgress {
     /// `wake_event` interrupts the session thread on cancellation.
     pub(crate) fn new(wake_event: Arc<WakeEvent>, deadline: Instant) -> Arc<Self> {
-        let (pages, cancelled) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let (state, finished, condvar) = (Mutex::default(), AtomicBool::new(false), Condvar::new());
+        let pages = AtomicUsize::new(0);
+        let cancelled = AtomicBool::new(false);
+        let state = Mutex::default();
+        let finished = AtomicBool::new(false);
+        let condvar = Condvar::new();
         Arc::new(Self { pages, cancelled, wake_event, deadline, state, finished, condvar })
     }
 

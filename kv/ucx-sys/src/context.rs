@@ -42,7 +42,8 @@ fn read_config<'a>(library: &'a Library, options: &[(&str, &str)]) -> Result<Con
     let config = Config(library, raw);
     for (name, value) in options {
         let text = |text: &str| CString::new(text).map_err(|_| library.status_error("ucp_config_modify", UCS_ERR_INVALID_PARAM));
-        let (name, value) = (text(name)?, text(value)?);
+        let name = text(name)?;
+        let value = text(value)?;
         // SAFETY: the configuration is valid, and both strings are NUL-terminated.
         let status = unsafe { (library.api.ucp_config_modify)(config.1, name.as_ptr(), value.as_ptr()) };
         library.check("ucp_config_modify", status)?;
@@ -61,7 +62,8 @@ impl Context {
         params.field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_MT_WORKERS_SHARED;
         params.features = UCP_FEATURE_RMA | UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
         params.mt_workers_shared = 1;
-        let (version, mut raw) = (library.version(), ptr::null_mut());
+        let version = library.version();
+        let mut raw = ptr::null_mut();
         // Pass the library's own version to avoid a mismatch warning.
         // SAFETY: the parameters, configuration and out-pointer are valid.
         let status = unsafe {
@@ -131,7 +133,8 @@ impl MemoryRegistration {
     /// Packs a remote key (a few dozen bytes) for [`crate::Endpoint::unpack_rkey`].
     pub fn pack_rkey(&self) -> Result<Vec<u8>, UcxError> {
         let library = &self.context.library;
-        let (mut bytes, mut len) = (ptr::null_mut(), 0);
+        let mut bytes = ptr::null_mut();
+        let mut len = 0;
         // SAFETY: the registration belongs to this context, and the out-pointers are valid.
         let status = unsafe { (library.api.ucp_rkey_pack)(self.context.raw, self.raw, &raw mut bytes, &raw mut len) };
         library.check("ucp_rkey_pack", status)?;

@@ -79,7 +79,8 @@ impl Endpoint {
     /// `packed` must come from the peer's [`MemoryRegistration::pack_rkey`]. UCX does not validate
     /// it.
     pub unsafe fn unpack_rkey(&self, packed: &[u8]) -> Result<RemoteKey, UcxError> {
-        let (library, mut raw) = (self.inner.worker.library(), ptr::null_mut());
+        let library = self.inner.worker.library();
+        let mut raw = ptr::null_mut();
         // SAFETY: the endpoint and out-pointer are valid, and the caller guarantees a valid key.
         let status = unsafe { (library.api.ucp_ep_rkey_unpack)(self.inner.raw, packed.as_ptr().cast(), &raw mut raw) };
         library.check("ucp_ep_rkey_unpack", status)?;
@@ -108,7 +109,8 @@ impl Endpoint {
         // The rendezvous protocol defers the read, and its requests hang if the peer dies.
         params.flags = UCP_AM_SEND_FLAG_EAGER;
         let api = &self.inner.worker.library().api;
-        let (header_ptr, header_len) = (header.as_ptr().cast(), header.len());
+        let header_ptr = header.as_ptr().cast();
+        let header_len = header.len();
         // SAFETY: the endpoint and parameters are valid, the header is static, and the caller
         // guarantees the buffer.
         let status_ptr = unsafe {
@@ -170,7 +172,8 @@ impl RemoteKey {
     /// `dst` must be writable for `len` bytes until the request completes or the worker is
     /// destroyed. `registration`, if given, must cover those bytes.
     pub unsafe fn get(&self, dst: *mut u8, len: usize, src: u64, registration: Option<&MemoryRegistration>) -> Result<Request, UcxError> {
-        let (api, params) = (&self.endpoint.worker.library().api, params_with_registration(registration));
+        let api = &self.endpoint.worker.library().api;
+        let params = params_with_registration(registration);
         // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
         let status_ptr =
             unsafe { (api.ucp_get_nbx)(self.endpoint.raw, dst.cast(), len, src, self.raw, &raw const params) };
@@ -183,7 +186,8 @@ impl RemoteKey {
     /// `src` must be readable for `len` bytes until the request completes or the worker is
     /// destroyed. `registration`, if given, must cover those bytes.
     pub unsafe fn put(&self, src: *const u8, len: usize, dst: u64, registration: Option<&MemoryRegistration>) -> Result<Request, UcxError> {
-        let (api, params) = (&self.endpoint.worker.library().api, params_with_registration(registration));
+        let api = &self.endpoint.worker.library().api;
+        let params = params_with_registration(registration);
         // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
         let status_ptr =
             unsafe { (api.ucp_put_nbx)(self.endpoint.raw, src.cast(), len, dst, self.raw, &raw const params) };

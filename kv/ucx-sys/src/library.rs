@@ -196,7 +196,9 @@ fn query_version(library: &libloading::Library) -> Result<Version, LoadError> {
     type GetVersion = unsafe extern "C" fn(major: *mut c_uint, minor: *mut c_uint, patch: *mut c_uint);
     // SAFETY: the signature is the same in every UCX version.
     let get = unsafe { library.get::<GetVersion>("ucp_get_version\0") }.map_err(not_found)?;
-    let (mut major, mut minor, mut patch) = (0, 0, 0);
+    let mut major = 0;
+    let mut minor = 0;
+    let mut patch = 0;
     // SAFETY: all three out-pointers are valid.
     unsafe { get(&raw mut major, &raw mut minor, &raw mut patch) };
     Ok(Version { major, minor, patch })

@@ -160,7 +160,8 @@ impl Worker {
     /// Returns the packed address for [`Worker::connect`], a few dozen bytes per network device.
     pub fn address(&self) -> Result<Vec<u8>, UcxError> {
         let library = self.inner.library();
-        let (mut address, mut len) = (ptr::null_mut(), 0);
+        let mut address = ptr::null_mut();
+        let mut len = 0;
         // SAFETY: the worker and out-pointers are valid.
         let status = unsafe { (library.api.ucp_worker_get_address)(self.inner.raw, &raw mut address, &raw mut len) };
         library.check("ucp_worker_get_address", status)?;

@@ -61,7 +61,8 @@ impl Peer {
     fn start(library: &Arc<Library>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (ready_tx, ready_rx) = mpsc::channel();
-        let (thread_stop, library) = (Arc::clone(&stop), Arc::clone(library));
+        let thread_stop = Arc::clone(&stop);
+        let library = Arc::clone(library);
         let thread = thread::spawn(move || serve(&library, &thread_stop, &ready_tx));
         let (address, key, base) = ready_rx.recv().expect("the peer starts");
         Self { stop, thread: Some(thread), address, key, base }

@@ -33,7 +33,9 @@ pub struct Invariants {
 
 impl Default for Invariants {
     fn default() -> Self {
-        let (violations, log, falsely_down) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let violations = Vec::new();
+        let log = Vec::new();
+        let falsely_down = BTreeMap::new();
         Self { convergence_timeout: 30 * SECOND, violations, log, last_disturbance: 0, falsely_down, false_positives: 0, longest: 0 }
     }
 }

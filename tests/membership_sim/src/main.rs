@@ -140,7 +140,9 @@ fn run_seeds(scenario: &Scenario, options: ScenarioOptions, seeds: std::ops::Ran
 
 /// Fuzzes consecutive seeds for `time_s` seconds.
 fn run_fuzzer(time_s: u64, first: u64) -> bool {
-    let (started_at, mut seed, mut failed) = (Instant::now(), first, 0);
+    let started_at = Instant::now();
+    let mut seed = first;
+    let mut failed = 0;
     while started_at.elapsed() < Duration::from_secs(time_s) {
         let outcome = fuzz(seed, |_| ());
         if !outcome.ok() {

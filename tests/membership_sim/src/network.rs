@@ -93,7 +93,8 @@ impl Network {
     /// Samples a TCP segment's latency, retransmitting with exponential backoff from 200 ms.
     /// Returns `None` on timeout.
     pub(super) fn segment_latency(&self, from: usize, to: usize, timeout: Micros, rng: &mut StdRng) -> Option<Micros> {
-        let (mut waited, mut backoff) = (0, 200 * MS);
+        let mut waited = 0;
+        let mut backoff = 200 * MS;
         loop {
             if let Some(latency) = self.datagram_latency(from, to, rng) {
                 return (waited + latency <= timeout).then_some(waited + latency);

@@ -9,7 +9,8 @@ fn run(scenario: &str, options: ScenarioOptions) -> ScenarioOutcome {
 #[test]
 fn runs_are_deterministic_per_seed() {
     let options = ScenarioOptions { nodes: 8, loss: 0.1, seed: 3, ..ScenarioOptions::default() };
-    let (first, repeat) = (run("kill", options), run("kill", options));
+    let first = run("kill", options);
+    let repeat = run("kill", options);
     assert_eq!(first, repeat);
     let other = run("kill", ScenarioOptions { seed: 4, ..options });
     assert_ne!(first.events, other.events);

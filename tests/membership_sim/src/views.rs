@@ -125,13 +125,15 @@ impl ViewTracker {
         if before == incarnation {
             return;
         }
-        (self.known_by[name], self.dropped_by[name]) = (0, 0);
+        self.known_by[name] = 0;
+        self.dropped_by[name] = 0;
         self.num_live_names = self.num_live_names + usize::from(incarnation != 0) - usize::from(before != 0);
         self.truth[name] = incarnation;
         for slot in 0..self.views.len() {
             let view = &mut self.views[slot];
             if let Some(entry) = view.entries.get(name) {
-                let (old_status, new_status) = (entry.status(before), entry.status(incarnation));
+                let old_status = entry.status(before);
+                let new_status = entry.status(incarnation);
                 view.num_correct = view.num_correct + usize::from(new_status == EntryStatus::Correct) - usize::from(old_status == EntryStatus::Correct);
                 view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect) - usize::from(old_status == EntryStatus::Incorrect);
                 self.known_by[name] += usize::from(new_status == EntryStatus::Correct);
@@ -155,7 +157,8 @@ impl ViewTracker {
         view.entries[name] = after;
         view.num_listed = view.num_listed + usize::from(incarnation != 0) - usize::from(before.listed != 0);
         let truth = self.truth[name];
-        let (old_status, new_status) = (before.status(truth), after.status(truth));
+        let old_status = before.status(truth);
+        let new_status = after.status(truth);
         view.num_correct = view.num_correct + usize::from(new_status == EntryStatus::Correct) - usize::from(old_status == EntryStatus::Correct);
         view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect) - usize::from(old_status == EntryStatus::Incorrect);
         self.adjust_counts(name, before, -1);

@@ -206,7 +206,8 @@ impl FakeEngineState {
     /// Caches the prompt's blocks and returns the number of tokens that were already cached.
     fn cache_prompt(&self, prompt: &[u64]) -> usize {
         let mut cached_hashes = lock(&self.cached_hashes);
-        let (mut parent, mut cached) = (None, 0);
+        let mut parent = None;
+        let mut cached = 0;
         for (index, block) in prompt.chunks_exact(BLOCK_SIZE).enumerate() {
             let hash = fnv(&prompt[..(index + 1) * BLOCK_SIZE]);
             if cached_hashes.contains(&hash) {
@@ -340,7 +341,8 @@ impl Generation {
     }
 
     fn event(&self, index: usize) -> Value {
-        let (token, last) = (self.tokens[index], index + 1 == self.tokens.len());
+        let token = self.tokens[index];
+        let last = index + 1 == self.tokens.len();
         let reason = if self.stopped { "stop" } else { "length" };
         let reason = if last { json!(reason) } else { Value::Null };
         let text = if last && self.stopped { String::new() } else { format!(" {token}") };
@@ -378,8 +380,10 @@ impl Generation {
 }
 
 async fn next_chunk(mut generation: Generation) -> Option<(Result<Bytes, io::Error>, Generation)> {
-    let (fault, token_delay) = (lock(&generation.shared.fault).clone(), *lock(&generation.shared.token_delay));
-    let (sent_tokens, disconnect) = (generation.sent_tokens, |generation| Some((Err(io::Error::other("cut")), generation)));
+    let fault = lock(&generation.shared.fault).clone();
+    let token_delay = *lock(&generation.shared.token_delay);
+    let sent_tokens = generation.sent_tokens;
+    let disconnect = |generation| Some((Err(io::Error::other("cut")), generation));
     match fault {
         InjectedFault::Disconnect(after) if sent_tokens >= after => return disconnect(generation),
         InjectedFault::Hang(after) if sent_tokens >= after => std::future::pending::<()>().await,
@@ -413,7 +417,9 @@ async fn accept<F: Future<Output = io::Result<()>> + Send + 'static>(
 /// Exchanges the ZMTP 3.0 greeting and READY command.
 async fn handshake(stream: &mut TcpStream, socket_type: &[u8]) -> io::Result<()> {
     let mut greeting = [0; 64];
-    (greeting[0], greeting[9], greeting[10]) = (0xff, 0x7f, 3);
+    greeting[0] = 0xff;
+    greeting[9] = 0x7f;
+    greeting[10] = 3;
     greeting[12..16].copy_from_slice(b"NULL");
     stream.write_all(&greeting).await?;
     let mut ready = b"\x05READY\x0bSocket-Type\0\0\0".to_vec();

@@ -139,7 +139,8 @@ impl Cluster {
 
     /// Like [`Self::launch`], in a network namespace.
     pub(crate) fn launch_in(&self, namespace: Option<&str>, name: &str, subcommand: &[&str], args: &[&str]) -> StartingNode {
-        let (dir, key) = (self.data_dir(name), self.key_path());
+        let dir = self.data_dir(name);
+        let key = self.key_path();
         let mut full_args: Vec<&str> = subcommand.to_vec();
         full_args.extend(["--data-dir", dir.to_str().unwrap()]);
         if !args.contains(&"--name") {
@@ -257,7 +258,10 @@ impl StartingNode {
             let found = line.split(' ').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
             found.unwrap_or_else(|| panic!("no {name}= in {line}")).to_owned()
         };
-        let (name, address, http, model) = (field("name"), field("node"), field("http"), field("model"));
+        let name = field("name");
+        let address = field("node");
+        let http = field("http");
+        let model = field("model");
         Node {
             pid: self.child.id().unwrap(),
             child: self.child,

@@ -78,7 +78,8 @@ pub(crate) struct ChunkBuffers {
 
 impl ChunkBuffers {
     fn new(activations: ActivationPrecision) -> Self {
-        let (hidden_input, ffn_input) = (QuantizedActivations::new(activations), QuantizedActivations::new(activations));
+        let hidden_input = QuantizedActivations::new(activations);
+        let ffn_input = QuantizedActivations::new(activations);
         let floats = Vec::new;
         Self { hidden_states: floats(), qkv: floats(), attention_output: floats(), angles: floats(), hidden_input, ffn_input, tiles: Vec::new() }
     }
@@ -130,7 +131,8 @@ impl CpuBackend {
     fn validate_item(&self, item: &BatchItem<'_>) -> Result<(), EngineError> {
         let end = item.start + item.tokens.len();
         if item.tokens.is_empty() || end > item.blocks.len() * KV_BLOCK_SIZE {
-            let (tokens, blocks) = (item.tokens.len(), item.blocks.len());
+            let tokens = item.tokens.len();
+            let blocks = item.blocks.len();
             return Err(step_error(format!("{tokens} tokens from position {} do not fit {blocks} blocks", item.start)));
         }
         if let Some(token) = item.tokens.iter().find(|token| **token as usize >= self.model.config.vocab_size) {
@@ -148,7 +150,8 @@ impl Backend for CpuBackend {
         batch.items.iter().try_for_each(|item| self.validate_item(item))?;
         let columns: Vec<BatchToken> = batch.items.iter().enumerate().flat_map(|(i, item)| batch_tokens(i, item)).collect();
         let model = &*self.model;
-        let (hidden, vocab) = (model.config.hidden_size, model.config.vocab_size);
+        let hidden = model.config.hidden_size;
+        let vocab = model.config.vocab_size;
         let pool = model.pool.current();
         let _blocks =
             self.cache.lock(&batch.items).map_err(|error| step_error(format!("failed to lock KV blocks: {error}")))?;

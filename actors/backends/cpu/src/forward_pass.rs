@@ -116,7 +116,8 @@ impl<'a> ForwardPass<'a> {
     }
 
     fn embed(&mut self, chunk: &[BatchToken], x: &mut [f32]) -> Result<(), EngineError> {
-        let (weights, hidden) = (&self.model.weights, self.model.config.hidden_size);
+        let weights = &self.model.weights;
+        let hidden = self.model.config.hidden_size;
         let rows = RowWriter::new(x, hidden);
         for_each_column(&mut self.pool, chunk.len(), &|column| {
             // SAFETY: each column is written by one task.
@@ -138,7 +139,8 @@ impl<'a> ForwardPass<'a> {
 
     /// Applies RMSNorm to each row of `x` and quantizes it into a column.
     pub(crate) fn norm_and_quantize(&mut self, x: &[f32], weight: &[f32], out: &mut QuantizedActivations) -> Result<(), EngineError> {
-        let (kernels, hidden) = (&self.model.kernels, self.model.config.hidden_size);
+        let kernels = &self.model.kernels;
+        let hidden = self.model.config.hidden_size;
         out.resize(x.len() / hidden, hidden / QUANT_BLOCK);
         let columns = ActivationWriter::new(out);
         // The scale needs the whole row. Scaling then proceeds in stack-sized chunks.
@@ -167,7 +169,9 @@ impl<'a> ForwardPass<'a> {
     ) -> Result<(), EngineError> {
         let config = &self.model.config;
         self.norm_and_quantize(&buffers.hidden_states, &layer.attention_norm, &mut buffers.hidden_input)?;
-        let (q, kv, dim) = (config.q_size(), config.kv_size(), config.head_dim);
+        let q = config.q_size();
+        let kv = config.kv_size();
+        let dim = config.head_dim;
         let width = q + 2 * kv;
         let rows = RowWriter::new(&mut buffers.qkv, width);
         self.matmul(&layer.qkv, &buffers.hidden_input).run(&mut self.pool, 1, &|panel, first_column, acc| {
@@ -192,14 +196,18 @@ impl<'a> ForwardPass<'a> {
 
     fn attention(&mut self, index: usize, buffers: &mut ChunkBuffers, cache: &KvCache) -> Result<(), EngineError> {
         let config = &self.model.config;
-        let (kv_heads, group_size, dim) = (config.num_kv_heads, config.num_queries_per_kv(), config.head_dim);
+        let kv_heads = config.num_kv_heads;
+        let group_size = config.num_queries_per_kv();
+        let dim = config.head_dim;
         let stride = config.q_size() + 2 * config.kv_size();
         let width = group_size * dim;
         let rows = RowWriter::new(&mut buffers.attention_output, config.q_size());
-        let (qkv, tiles) = (&buffers.qkv, &buffers.tiles);
+        let qkv = &buffers.qkv;
+        let tiles = &buffers.tiles;
         let task = |worker: usize, task: usize| {
             // Later tiles attend to the most keys, so they are scheduled first.
-            let (tile, head) = (tiles[tiles.len() - 1 - task / kv_heads], task % kv_heads);
+            let tile = tiles[tiles.len() - 1 - task / kv_heads];
+            let head = task % kv_heads;
             let blocks = self.batch.items[tile.item_index].blocks;
             // SAFETY: the caller of `run_chunk` has locked the batch's blocks, and this phase
             // writes none.
@@ -252,7 +260,8 @@ impl<'a> ForwardPass<'a> {
             let count = acc.len() / (GATE_UP_PANELS * PANEL_ROWS);
             for column in 0..count {
                 let part = |i: usize| &acc[(i * count + column) * PANEL_ROWS..][..PANEL_ROWS];
-                let (mut gate, mut up) = ([0.0f32; QUANT_BLOCK], [0.0f32; QUANT_BLOCK]);
+                let mut gate = [0.0f32; QUANT_BLOCK];
+                let mut up = [0.0f32; QUANT_BLOCK];
                 for i in 0..2 {
                     gate[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(i));
                     up[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(2 + i));

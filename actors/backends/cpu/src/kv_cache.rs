@@ -37,7 +37,9 @@ impl KvShape {
     /// Returns the layout descriptor used for KV transfers.
     pub(crate) fn layout(self) -> KvLayout {
         let [layers, kv_heads, head_dim] = [self.layers, self.heads, self.dim].map(|size| size as u32);
-        let (dtype, order, block_size) = (KvDtype::F16, KvOrder::LayerHeadKeysTransposed, KEYS_PER_BLOCK as u32);
+        let dtype = KvDtype::F16;
+        let order = KvOrder::LayerHeadKeysTransposed;
+        let block_size = KEYS_PER_BLOCK as u32;
         KvLayout { layers, kv_heads, head_dim, dtype, block_size, order, tp_rank: 0, tp_size: 1 }
     }
 
@@ -121,7 +123,8 @@ impl KvCache {
     /// # Safety
     /// While the slices live, the block is [locked](Self::lock) and no [`KvWriter`] writes to it.
     pub(crate) unsafe fn head(&self, slot: BlockSlot, layer: usize, head: usize) -> (&[u16], &[u16]) {
-        let (start, head_elements) = (self.shape.head_offset(slot, layer, head), self.shape.head_elements());
+        let start = self.shape.head_offset(slot, layer, head);
+        let head_elements = self.shape.head_elements();
         let bytes = (4 * head_elements) as u64;
         let Some(first) = self.region.as_ref().and_then(|region| region.ptr_at(2 * start as u64, bytes)) else {
             return (&[], &[]);
@@ -160,7 +163,8 @@ impl KvWriter {
     /// # Safety
     /// The block is [write-locked](KvCache::lock), and no other thread accesses this token.
     pub(crate) unsafe fn write_token(&self, slot: BlockSlot, layer: usize, offset: usize, key_row: &[f32], value_row: &[f32]) {
-        let (dim, head_elements) = (self.shape.dim, self.shape.head_elements());
+        let dim = self.shape.dim;
+        let head_elements = self.shape.head_elements();
         let width = self.shape.heads * dim;
         assert!(
             (slot.0 as usize) < self.num_blocks && layer < self.shape.layers && offset < KEYS_PER_BLOCK,

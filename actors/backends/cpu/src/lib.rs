@@ -164,7 +164,8 @@ impl EmbeddedModel {
     fn format_digest(&self, order: &str) -> u64 {
         let config = &self.model.config;
         let angles: Vec<u8> = config.rope_inv_freq.iter().flat_map(|angle| angle.to_le_bytes()).collect();
-        let (endianness, angles) = (if cfg!(target_endian = "little") { "le" } else { "be" }, XxHash3_64::oneshot(&angles));
+        let endianness = if cfg!(target_endian = "little") { "le" } else { "be" };
+        let angles = XxHash3_64::oneshot(&angles);
         let activations = self.model.activations;
         let text = format!(
             "embedded 1; f16 {endianness}; {order}{} layers, {} heads, {} dim; pairs {angles:016x}; {activations:?}",

@@ -85,7 +85,8 @@ impl Matmul<'_> {
         group_size: usize,
         sink: &(impl Fn(usize, usize, &[f32]) + Sync),
     ) -> Result<(), EngineError> {
-        let (panels, count) = (&self.matrix.panels, self.columns.num_columns);
+        let panels = &self.matrix.panels;
+        let count = self.columns.num_columns;
         let tiles = count.div_ceil(TILE_COLUMNS);
         let num_groups = panels.len() / group_size;
         let tasks_per_tile = (pool.num_threads() * MIN_TASKS_PER_THREAD).div_ceil(tiles.max(1));

@@ -92,7 +92,8 @@ pub(crate) fn to_q8_block(dtype: TensorType, row: &[u8], index: usize) -> Q8Bloc
         }
         TensorType::Q5_0 => {
             let raw = &row[index * 22..][..22];
-            let (high, low) = (read_u32(raw, 2), unpack_nibbles(&raw[6..]));
+            let high = read_u32(raw, 2);
+            let low = unpack_nibbles(&raw[6..]);
             let quants = std::array::from_fn(|i| (low[i] | (((high >> i) & 1) as u8) << 4) as i8 - 16);
             Q8Block { scale: read_f16(raw, 0), quants }
         }
@@ -128,15 +129,20 @@ pub(crate) fn dequantize_block(dtype: TensorType, row: &[u8], index: usize) -> [
         }
         TensorType::Q5_1 => {
             let raw = &row[index * 24..][..24];
-            let (scale, offset) = (read_f16(raw, 0).to_f32(), read_f16(raw, 2).to_f32());
-            let (high, low) = (read_u32(raw, 4), unpack_nibbles(&raw[8..]));
+            let scale = read_f16(raw, 0).to_f32();
+            let offset = read_f16(raw, 2).to_f32();
+            let high = read_u32(raw, 4);
+            let low = unpack_nibbles(&raw[8..]);
             std::array::from_fn(|i| scale * f32::from(low[i] | (((high >> i) & 1) as u8) << 4) + offset)
         }
         TensorType::Q5K => {
-            let (raw, sub) = (&row[index / 8 * 176..][..176], index % 8);
+            let raw = &row[index / 8 * 176..][..176];
+            let sub = index % 8;
             let (scale, offset) = k_scale(&raw[4..16], sub);
-            let (scale, offset) = (read_f16(raw, 0).to_f32() * scale, read_f16(raw, 2).to_f32() * offset);
-            let (high, low) = (&raw[16..48], k_nibbles(&raw[48..], sub));
+            let scale = read_f16(raw, 0).to_f32() * scale;
+            let offset = read_f16(raw, 2).to_f32() * offset;
+            let high = &raw[16..48];
+            let low = k_nibbles(&raw[48..], sub);
             std::array::from_fn(|i| scale * f32::from(low[i] | ((high[i] >> sub) & 1) << 4) - offset)
         }
         TensorType::Q6K => dequantize_q6k(&row[index / 8 * 210..][..210], index % 8),
@@ -146,7 +152,8 @@ pub(crate) fn dequantize_block(dtype: TensorType, row: &[u8], index: usize) -> [
 /// Dequantizes sub-block `sub` of a Q6_K super-block: 128 bytes of low nibbles, 64 bytes of high
 /// bits, 16 sub-scales and an f16 scale.
 fn dequantize_q6k(raw: &[u8], sub: usize) -> [f32; QUANT_BLOCK] {
-    let (half_index, quarter) = (sub / 4, sub % 4);
+    let half_index = sub / 4;
+    let quarter = sub % 4;
     let low = &raw[half_index * 64 + quarter % 2 * 32..][..32];
     let high = &raw[128 + half_index * 32..][..32];
     let scales = &raw[192 + half_index * 8 + quarter * 2..][..2];

@@ -70,7 +70,8 @@ impl<'a> SourceTensor<'a> {
         }
         // Hugging Face pairs element i with i + dim/2, while the kernels pair 2i with 2i + 1.
         let source_row = self.rope_head_dim.map_or(index, |dim| {
-            let (head, within) = (index / dim, index % dim);
+            let head = index / dim;
+            let within = index % dim;
             head * dim + within / 2 + within % 2 * (dim / 2)
         });
         let len = self.dtype.row_bytes(self.cols)?;
@@ -123,7 +124,8 @@ impl WeightArena {
         for (block, out) in blocks.zip(out.chunks_exact_mut(QUANT_BLOCK)) {
             let read_f16 = |pos: usize| f16::from_le_bytes([block[pos], block[pos + 1]]).to_f32();
             for (i, value) in out.iter_mut().enumerate() {
-                let (step, within) = (i / STEP_COLUMNS, lane * STEP_COLUMNS + i % STEP_COLUMNS);
+                let step = i / STEP_COLUMNS;
+                let within = lane * STEP_COLUMNS + i % STEP_COLUMNS;
                 *value = match panel.format {
                     QuantFormat::Q4 => {
                         let pair = block[step / 2 * VECTOR_BYTES + within];
@@ -195,7 +197,8 @@ impl<'a> WeightPacker<'a> {
             let (_, tail) = std::mem::take(&mut rest).split_at_mut(panel.offset - pos);
             let (slice, tail) = tail.split_at_mut(panel.len);
             slices.push(std::sync::Mutex::new((slice, *source, *first)));
-            (rest, pos) = (tail, panel.offset + panel.len);
+            rest = tail;
+            pos = panel.offset + panel.len;
         }
         const PROGRESS_STEPS: usize = 16;
         let panels_per_round = slices.len().div_ceil(PROGRESS_STEPS).max(1);

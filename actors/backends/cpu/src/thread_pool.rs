@@ -219,7 +219,8 @@ impl PoolState {
     fn run_tasks(&self, index: usize) {
         while self.has_work() {
             let state = self.state.fetch_add(1, Ordering::AcqRel);
-            let (tasks, task) = (state >> 32, state & 0xFFFF_FFFF);
+            let tasks = state >> 32;
+            let task = state & 0xFFFF_FFFF;
             if task >= tasks {
                 return;
             }

@@ -73,7 +73,8 @@ impl<'a> TensorLoader<'a> {
         let Some(source) = self.tensors.find(id)? else { return Ok(None) };
         let name = self.tensors.name(id);
         if (source.rows, source.cols) != (rows, cols) {
-            let (r, c) = (source.rows, source.cols);
+            let r = source.rows;
+            let c = source.cols;
             return Err(format!("tensor {name:?} has shape {r} × {c}, expected {rows} × {cols}"));
         }
         let needed = source.dtype.row_bytes(cols).and_then(|row| row.checked_mul(rows));
@@ -94,14 +95,17 @@ impl<'a> TensorLoader<'a> {
     }
 
     fn layer(&self, packer: &mut WeightPacker<'a>, config: &LlamaConfig, index: usize) -> Result<LayerWeights, String> {
-        let (hidden, ffn) = (config.hidden_size, config.intermediate_size);
-        let (q, kv) = (config.q_size(), config.kv_size());
+        let hidden = config.hidden_size;
+        let ffn = config.intermediate_size;
+        let q = config.q_size();
+        let kv = config.kv_size();
         let qkv = [
             self.matrix(TensorId::Query(index), q, hidden)?,
             self.matrix(TensorId::Key(index), kv, hidden)?,
             self.matrix(TensorId::Value(index), kv, hidden)?,
         ];
-        let (gate, up) = (self.matrix(TensorId::Gate(index), ffn, hidden)?, self.matrix(TensorId::Up(index), ffn, hidden)?);
+        let gate = self.matrix(TensorId::Gate(index), ffn, hidden)?;
+        let up = self.matrix(TensorId::Up(index), ffn, hidden)?;
         Ok(LayerWeights {
             attention_norm: self.vector(TensorId::AttentionNorm(index), hidden)?,
             qkv: packer.stack(&qkv),

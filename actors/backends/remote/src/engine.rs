@@ -316,7 +316,8 @@ impl RemoteEngine {
             let Some((queue_key, mut request)) = self.waiting.pop_first() else { return };
             let remaining_context = self.max_context().saturating_sub(request.prompt.len());
             request.stop.max_tokens = request.stop.max_tokens.min(u32::try_from(remaining_context).unwrap_or(u32::MAX)).max(1);
-            let (seed, id) = (self.capabilities.card.hash_seed, request.id);
+            let seed = self.capabilities.card.hash_seed;
+            let id = request.id;
             let is_first_salted = request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
             if is_first_salted && self.protocol == EngineProtocol::LlamaCpp {
                 tracing::warn!("prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)");
@@ -365,7 +366,8 @@ impl Engine for RemoteEngine {
 
     fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
         protocol::strip_model_defaults(self.protocol, &mut request, self.codec.sampling_defaults);
-        let (prompt, context) = (request.prompt.len(), self.max_context());
+        let prompt = request.prompt.len();
+        let context = self.max_context();
         let vocab = self.codec.vocab_size;
         if prompt == 0 {
             return Err(SubmitError::EmptyPrompt);
@@ -388,7 +390,8 @@ impl Engine for RemoteEngine {
             }
         }
         self.check_available().map_err(SubmitError::Unavailable)?;
-        let (waiting, limit) = (self.waiting.len(), self.capabilities.limits.max_waiting as usize);
+        let waiting = self.waiting.len();
+        let limit = self.capabilities.limits.max_waiting as usize;
         if waiting >= limit {
             return Err(SubmitError::QueueFull { waiting, limit });
         }
@@ -425,7 +428,8 @@ impl Engine for RemoteEngine {
 
     fn load(&self) -> EngineLoad {
         let to_u32 = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let (num_inflight, queued) = (self.running.len() as u64, u64::from(self.server_load.waiting.unwrap_or(0)));
+        let num_inflight = self.running.len() as u64;
+        let queued = u64::from(self.server_load.waiting.unwrap_or(0));
         // The server may have other clients.
         let server_requests = u64::from(self.server_load.running.unwrap_or(0)) + queued;
         let blocks_total = self.server_kv_blocks().unwrap_or(self.capabilities.limits.kv_blocks);

@@ -39,7 +39,9 @@ enum HealthError {
 
 /// Runs health checks until the runtime shuts down.
 pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
-    let (mut is_up, mut failures, mut checks_while_down) = (false, 0, 0u32);
+    let mut is_up = false;
+    let mut failures = 0;
+    let mut checks_while_down = 0u32;
     let mut last_reason = String::new();
     loop {
         let result = match check_health(&context).await {
@@ -50,7 +52,8 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
         let gauge = metrics::gauge!(Metric::EngineUp.name(), "engine" => context.protocol.label());
         match result {
             Ok(server_info) => {
-                (failures, checks_while_down) = (0, 0);
+                failures = 0;
+                checks_while_down = 0;
                 // Send the load first, so that the KV capacity is known when the engine becomes
                 // available.
                 if let Some(load) = fetch_load(&context).await {
@@ -70,7 +73,8 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     tracing::warn!(engine = %context.protocol, url = %context.client.base_url(), reason, "remote engine is unavailable");
                 }
                 gauge.set(0.0);
-                (failures, checks_while_down) = (0, checks_while_down.wrapping_add(1));
+                failures = 0;
+                checks_while_down = checks_while_down.wrapping_add(1);
                 sender.send(IoEvent::Unavailable(format!("{} at {}: {reason}", context.protocol, context.client.base_url()))).await;
             }
         }

@@ -112,7 +112,8 @@ async fn serve(context: Arc<TaskContext>, mut requests: mpsc::Receiver<IoRequest
             },
         };
         let Some(mut request) = received else { return };
-        let (context, event_sender) = (context.clone(), event_sender.clone());
+        let context = context.clone();
+        let event_sender = event_sender.clone();
         let cancelled = std::mem::replace(&mut request.cancelled, oneshot::channel().1);
         // Cancellation drops the request future, which closes its connection.
         tasks.spawn(async move {

@@ -83,7 +83,8 @@ async fn read_stream<F: Future<Output = bool>>(
     mut response: HttpResponse,
     mut on_event: impl FnMut(Option<&Value>) -> F,
 ) -> Result<Option<SequenceError>, HttpError> {
-    let (mut decoder, mut data) = (SseDecoder::default(), Vec::new());
+    let mut decoder = SseDecoder::default();
+    let mut data = Vec::new();
     while let Some(bytes) = response.next_chunk().await? {
         decoder.push(&bytes, &mut data).map_err(|_| HttpError::BodyTooLarge)?;
         for data in data.drain(..) {

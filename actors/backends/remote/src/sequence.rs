@@ -85,7 +85,9 @@ impl RemoteSequence {
         self.num_output_tokens = self.num_output_tokens.saturating_add(u32::try_from(tokens.len()).unwrap_or(u32::MAX));
         let cached = cached_tokens.map(|cached| cached.min(u32::try_from(self.request.prompt.len()).unwrap_or(u32::MAX)));
         if let Some(cached) = cached {
-            (self.num_cached_tokens, self.cached_reported, self.pending_cached_tokens) = (cached, true, Some(cached));
+            self.num_cached_tokens = cached;
+            self.cached_reported = true;
+            self.pending_cached_tokens = Some(cached);
         }
         if tokens.is_empty() && finish.is_none() {
             return ChunkOutcome { delta: None, error: None };
@@ -96,7 +98,8 @@ impl RemoteSequence {
 
     /// Drops tokens that the server generated past a stop token or the token limit.
     fn truncate_at_stop(&self, tokens: &mut Vec<SampledToken>) -> Option<FinishReason> {
-        let (stop, num_output_tokens) = (&self.request.stop, self.num_output_tokens as usize);
+        let stop = &self.request.stop;
+        let num_output_tokens = self.num_output_tokens as usize;
         let min_tokens = (stop.min_tokens as usize).saturating_sub(self.request.resumed_tokens as usize);
         let is_stop = |(index, token): (usize, &SampledToken)| num_output_tokens + index >= min_tokens && stop.token_ids.contains(&token.id);
         let remaining = (stop.max_tokens as usize).saturating_sub(num_output_tokens);
@@ -111,7 +114,8 @@ impl RemoteSequence {
     }
 
     fn fail(&self, error: SequenceError) -> ChunkOutcome {
-        let (id, finish) = (self.request.id, Some(FinishReason::Error));
+        let id = self.request.id;
+        let finish = Some(FinishReason::Error);
         let delta = SequenceDelta { id, tokens: Vec::new(), cached_tokens: None, finish };
         ChunkOutcome { delta: Some(delta), error: Some(error) }
     }

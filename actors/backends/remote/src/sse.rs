@@ -59,7 +59,8 @@ mod tests {
     use super::*;
 
     fn read(parts: &[&[u8]]) -> Vec<String> {
-        let (mut decoder, mut out) = (SseDecoder::default(), Vec::new());
+        let mut decoder = SseDecoder::default();
+        let mut out = Vec::new();
         for part in parts {
             decoder.push(part, &mut out).expect("short");
         }
@@ -75,7 +76,8 @@ mod tests {
 
     #[test]
     fn oversized_event_is_rejected() {
-        let (mut decoder, mut out) = (SseDecoder::default(), Vec::new());
+        let mut decoder = SseDecoder::default();
+        let mut out = Vec::new();
         assert_eq!(decoder.push(&vec![b'x'; MAX_EVENT_BYTES + 1], &mut out), Err(EventTooLarge));
     }
 
@@ -93,7 +95,8 @@ mod tests {
             texts in proptest::collection::vec("[a-z\u{e9}{}:]{0,12}", 0..6), cuts in proptest::collection::vec(1usize..9, 0..40)
         ) {
             let stream: String = texts.iter().map(|text| format!("data: {text}\r\n: c\n\n")).collect();
-            let (mut rest, mut parts) = (stream.as_bytes(), Vec::new());
+            let mut rest = stream.as_bytes();
+            let mut parts = Vec::new();
             for cut in cuts {
                 let (part, left) = rest.split_at(cut.min(rest.len()));
                 parts.push(part);

@@ -73,7 +73,8 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
 
 /// Creates a Hugging Face model directory without weights.
 fn model_dir() -> tempfile::TempDir {
-    let (folder, model) = (tempfile::tempdir().expect("a folder"), simulated());
+    let folder = tempfile::tempdir().expect("a folder");
+    let model = simulated();
     let write = |name: &str, text: String| std::fs::write(folder.path().join(name), text).expect("written");
     write("tokenizer.json", model.bundle().tokenizer_json.clone());
     let config = json!({
@@ -114,7 +115,9 @@ impl Fixture {
         // A full channel means that a wakeup is already pending.
         engine.set_waker(Arc::new(move || wake_tx.try_send(()).unwrap_or_default()));
         let seed = model.card().hash_seed;
-        let (deltas, events, errors) = (Vec::new(), Vec::new(), HashMap::new());
+        let deltas = Vec::new();
+        let events = Vec::new();
+        let errors = HashMap::new();
         Self { engine, seed, wake_rx, deltas, events, errors, _folder: folder }
     }
 
@@ -399,7 +402,8 @@ fn is_cached(fixture: &Fixture, prompt: &[TokenId]) -> bool {
 fn kv_events_update_inventory() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, true);
-    let (first, second) = (prompt(40), prompt(70));
+    let first = prompt(40);
+    let second = prompt(70);
     fixture.step_until("engine is available", |fixture| fixture.engine.check_available().is_ok());
     // The subscriber may not be connected yet, in which case replay delivers these events.
     fixture.run_request(request(1, &first));
@@ -446,7 +450,8 @@ fn recorded_vllm_events_map_to_router_hashes() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
     fixture.step_until("subscriber is connected", |fixture| server.subscriber_count() == 1 && fixture.engine.check_available().is_ok());
-    let (mut adapter, mut events) = (EventTranslator::new(fixture.seed, 16, 1_000), Vec::new());
+    let mut adapter = EventTranslator::new(fixture.seed, 16, 1_000);
+    let mut events = Vec::new();
     for payload in recorded_payloads() {
         for event in decode(&payload).expect("an event").events {
             adapter.apply(&event, &mut events).expect("fits");

@@ -160,7 +160,8 @@ impl<B: Backend> CoreEngine<B> {
                 self.sampling_states.remove(&update.id);
             }
             let tokens = token.into_iter().collect();
-            let (cached_tokens, finish) = (update.cached_tokens, update.finish);
+            let cached_tokens = update.cached_tokens;
+            let finish = update.finish;
             deltas.push((update.arrival, SequenceDelta { id: update.id, tokens, cached_tokens, finish }));
         }
         deltas.sort_unstable_by_key(|(arrival, _)| *arrival);
@@ -275,7 +276,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
     fn import_block(&mut self, block: &ExportedBlock) -> Result<Vec<KvEvent>, EngineError> {
         let rejected = |reason: String| EngineError::Block(reason);
         if block.layout_digest != self.capabilities.layout_digest {
-            let (actual, expected) = (block.layout_digest, self.capabilities.layout_digest);
+            let actual = block.layout_digest;
+            let expected = self.capabilities.layout_digest;
             return Err(rejected(format!("layout digest is {actual:016x}, expected {expected:016x}")));
         }
         check_hash(block, &self.capabilities)?;

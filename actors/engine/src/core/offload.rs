@@ -171,7 +171,9 @@ impl<B: Backend> CoreEngine<B> {
         let Some(tiers) = &self.offloader.tiers else { return };
         for evicted in self.scheduler.pool_mut().take_evicted() {
             if tiers.should_offload(evicted.hash) {
-                let (hash, parent, tokens) = (evicted.hash, evicted.parent, evicted.tokens);
+                let hash = evicted.hash;
+                let parent = evicted.parent;
+                let tokens = evicted.tokens;
                 let bytes = self.backend.read_block(evicted.slot).into();
                 tiers.offload(OffloadedBlock { hash, parent, tokens, bytes });
             }
@@ -186,7 +188,8 @@ impl<B: Backend> CoreEngine<B> {
         }
         let Some(tiers) = &self.offloader.tiers else { return };
         for fetched in tiers.poll_results(timeout) {
-            let (fetch_id, index) = (fetched.fetch_id, fetched.index);
+            let fetch_id = fetched.fetch_id;
+            let index = fetched.index;
             let status = if self.onboard_block(&fetched) { FetchStatus::Loaded(fetched.tier) } else { FetchStatus::Failed };
             if self.offloader.record_status(fetch_id, index, status) {
                 let blocks = self.offloader.finish_fetch(fetch_id, false);

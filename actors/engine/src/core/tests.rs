@@ -112,7 +112,8 @@ fn stop_token_is_included_in_output() {
     engine.submit(request(1, &[38], 9)).expect("has capacity");
     engine.submit(request(2, &[38], 1)).expect("has capacity");
     let mut past_eos = request(3, &[38], 4);
-    (past_eos.stop.ignore_eos, past_eos.stop.token_ids) = (true, vec![41]);
+    past_eos.stop.ignore_eos = true;
+    past_eos.stop.token_ids = vec![41];
     engine.submit(past_eos).expect("has capacity");
     let deltas = run_until_idle(&mut engine);
     let finish_reasons: Vec<_> = deltas.iter().filter_map(|delta| Some((delta.id.0, delta.finish?))).collect();

@@ -94,7 +94,8 @@ impl GgufTokenizer {
             }
         });
         let id = |key: &str| gguf.unsigned(key).and_then(|id| usize::try_from(id).ok()).filter(|&id| id < tokens.len());
-        let (bos, eos) = (id("tokenizer.ggml.bos_token_id"), id("tokenizer.ggml.eos_token_id"));
+        let bos = id("tokenizer.ggml.bos_token_id");
+        let eos = id("tokenizer.ggml.eos_token_id");
         let eot = id("tokenizer.ggml.eot_token_id");
         let common_eos =
             EOS_TOKENS.iter().filter_map(|text| (0..tokens.len()).find(|&id| special(id) && tokens[id] == *text));

@@ -38,7 +38,8 @@ pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
         let value = value.and_then(|value| u32::try_from(value).ok());
         value.ok_or_else(|| malformed(&config_path, format!("{key} is missing or not a count")))
     };
-    let (vocab_size, context_length) = (count("vocab_size")?, count("max_position_embeddings")?);
+    let vocab_size = count("vocab_size")?;
+    let context_length = count("max_position_embeddings")?;
     let generation = read_optional_json(&path.join("generation_config.json"))?;
     let bundle = read_bundle(path, &generation)?;
     let mut eos_ids = eos_ids(&json, &generation);

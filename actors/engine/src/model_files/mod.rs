@@ -48,8 +48,8 @@ pub fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
     let GgufTokenizer { bundle, eos_ids, vocab_size } = GgufTokenizer::build(&file).map_err(malformed)?;
     let key = format!("{}.context_length", file.architecture());
     let context = file.unsigned(&key).ok_or_else(|| malformed(format!("metadata {key:?} is missing")))?;
-    let (vocab_size, context_length) =
-        (u32::try_from(vocab_size).unwrap_or(u32::MAX), u32::try_from(context).unwrap_or(u32::MAX));
+    let vocab_size = u32::try_from(vocab_size).unwrap_or(u32::MAX);
+    let context_length = u32::try_from(context).unwrap_or(u32::MAX);
     Ok(ModelMetadata { bundle, eos_ids, vocab_size, context_length })
 }
 

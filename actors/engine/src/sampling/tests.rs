@@ -232,7 +232,8 @@ fn logprobs_are_log_softmax_of_the_raw_logits() {
 fn exp_is_accurate_and_underflows_to_zero() {
     for step in 0..8_700 {
         let x = -(step as f32) / 100.0;
-        let (actual, expected) = (f64::from(math::exp(x)), f64::from(x).exp());
+        let actual = f64::from(math::exp(x));
+        let expected = f64::from(x).exp();
         assert!((actual / expected - 1.0).abs() < 3e-7, "{x}: {actual} {expected}");
     }
     assert_eq!((math::exp(0.0), math::exp(-88.0), math::exp(f32::NEG_INFINITY)), (1.0, 0.0, 0.0));

@@ -85,7 +85,8 @@ impl Scheduler {
         let Some(sequence) = self.sequences.get_mut(&key.id) else { return };
         matched.iter().for_each(|slot| self.pool.pin(*slot));
         let cached = matched.len() * self.pool.block_size();
-        (sequence.num_computed_tokens, sequence.num_cached_blocks) = (cached, matched.len());
+        sequence.num_computed_tokens = cached;
+        sequence.num_cached_blocks = matched.len();
         if sequence.cache_hit_blocks.is_none() {
             sequence.cache_hit_blocks = Some(matched.len());
             self.stats.cached += cached as u64;

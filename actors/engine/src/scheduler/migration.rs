@@ -107,7 +107,8 @@ impl Scheduler {
         let has_batch_slot = self.num_active() < self.limits.max_num_seqs as usize;
         if !has_batch_slot && sequence.blocks().is_empty() {
             // Without blocks, the prefix cache lookup happens at admission.
-            (sequence.cache_hit_blocks, sequence.partial_block_tokens) = (None, 0);
+            sequence.cache_hit_blocks = None;
+            sequence.partial_block_tokens = 0;
         }
         self.sequences.insert(key.id, sequence);
         if has_batch_slot {
@@ -136,7 +137,8 @@ impl Scheduler {
         let has_blocks = |key: &&PriorityKey| self.sequences.get(&key.id).is_some_and(|sequence| !sequence.blocks().is_empty());
         let Some(key) = self.waiting.iter().rev().find(has_blocks).copied() else { return false };
         let Some(sequence) = self.sequences.get_mut(&key.id) else { return false };
-        (sequence.cache_hit_blocks, sequence.partial_block_tokens) = (None, 0);
+        sequence.cache_hit_blocks = None;
+        sequence.partial_block_tokens = 0;
         let blocks = sequence.reset();
         self.pool.release_all(&blocks);
         true

@@ -134,11 +134,13 @@ impl Scheduler {
         if prompt >= self.context_length {
             return Err(SubmitError::TooLong { prompt, context: self.context_length });
         }
-        let (blocks, pool) = ((prompt + 1).div_ceil(self.pool.block_size()), self.limits.kv_blocks as usize);
+        let blocks = (prompt + 1).div_ceil(self.pool.block_size());
+        let pool = self.limits.kv_blocks as usize;
         if blocks > pool {
             return Err(SubmitError::PoolTooSmall { blocks, pool });
         }
-        let (waiting, limit) = (self.waiting.len(), self.limits.max_waiting as usize);
+        let waiting = self.waiting.len();
+        let limit = self.limits.max_waiting as usize;
         // Sequences that the next step can admit do not count against the queue limit.
         let free_batch_slots = (self.limits.max_num_seqs as usize).saturating_sub(self.num_active());
         if waiting >= limit + free_batch_slots {

@@ -157,7 +157,9 @@ impl Sequence {
 
     /// Resets progress and returns the blocks to release. The tokens are kept.
     pub(super) fn reset(&mut self) -> Vec<BlockSlot> {
-        (self.num_computed_tokens, self.num_cached_blocks, self.blocked_on) = (0, 0, None);
+        self.num_computed_tokens = 0;
+        self.num_cached_blocks = 0;
+        self.blocked_on = None;
         self.set_expected_cache_hit(0);
         std::mem::take(&mut self.blocks)
     }

@@ -336,7 +336,8 @@ mod tests {
             let stop = StopParams { max_tokens: 40, ..request(&model).stop };
             engine.submit(SequenceRequest { id: SequenceId(id), stop, ..request(&model) }).expect("accepted");
         }
-        let (mut emitted, mut finished) = (HashMap::<u64, Vec<TokenId>>::new(), 0);
+        let mut emitted = HashMap::<u64, Vec<TokenId>>::new();
+        let mut finished = 0;
         loop {
             let output = engine.step().expect("steps");
             for delta in output.deltas {

@@ -144,7 +144,8 @@ impl SimulatedModel {
     /// Returns a layout of 32 bytes per token: four `f32` values each for key and value.
     #[must_use]
     pub fn layout(&self) -> KvLayout {
-        let (dtype, order) = (KvDtype::F32, KvOrder::LayerKvTokenHeadDim);
+        let dtype = KvDtype::F32;
+        let order = KvOrder::LayerKvTokenHeadDim;
         let block_size = BLOCK_SIZE;
         KvLayout { layers: 1, kv_heads: 1, head_dim: 4, dtype, block_size, order, tp_rank: 0, tp_size: 1 }
     }
@@ -154,7 +155,8 @@ impl SimulatedModel {
     pub fn core_engine(&self) -> CoreEngine<SimBackend> {
         let backend =
             SimBackend::new(Arc::clone(&self.generator), self.timing, self.limits.kv_blocks, BLOCK_SIZE as usize);
-        let (card, layout_digest) = (self.card.clone(), self.layout().digest());
+        let card = self.card.clone();
+        let layout_digest = self.layout().digest();
         let capabilities = Capabilities { card, layout_digest, limits: self.limits.clone() };
         CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammars.clone())
     }

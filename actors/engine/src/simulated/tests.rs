@@ -59,7 +59,8 @@ struct Completion {
 
 /// Steps until idle. Returns the completions and the total simulated time.
 fn run(engine: &mut dyn Engine) -> (HashMap<u64, Completion>, Duration) {
-    let (mut completions, mut time) = (HashMap::<u64, Completion>::new(), Duration::ZERO);
+    let mut completions = HashMap::<u64, Completion>::new();
+    let mut time = Duration::ZERO;
     for _ in 0..10_000 {
         let output = engine.step().expect("step");
         if output.idle {
@@ -152,14 +153,16 @@ fn preemption_does_not_change_output() {
     let prompts: Vec<Vec<TokenId>> = (0..8).map(|n| encode(&model, &format!("{n} {}", "x".repeat(110)))).collect();
     for (n, prompt) in prompts.iter().enumerate() {
         let mut request = request(&model, n as u64, prompt);
-        (request.stop.max_tokens, request.stop.ignore_eos) = (120, true);
+        request.stop.max_tokens = 120;
+        request.stop.ignore_eos = true;
         engine.submit(request).expect("has capacity");
     }
     let (completions, _) = run(&mut engine);
     assert!(engine.scheduler().preemptions() > 0, "expected at least one preemption");
     for (n, prompt) in prompts.iter().enumerate() {
         let mut request = request(&model, 1, prompt);
-        (request.stop.max_tokens, request.stop.ignore_eos) = (120, true);
+        request.stop.max_tokens = 120;
+        request.stop.ignore_eos = true;
         assert_eq!(completions[&(n as u64)].tokens, run_single(&model, request).tokens);
     }
     engine.scheduler().check_invariants().expect("invariants hold");
@@ -169,7 +172,8 @@ fn preemption_does_not_change_output() {
 fn exported_blocks_are_reused_after_import() {
     let model = model();
     let prompt = encode(&model, &"a long prompt ".repeat(8));
-    let (mut source, mut target) = (model.core_engine(), model.core_engine());
+    let mut source = model.core_engine();
+    let mut target = model.core_engine();
     source.submit(request(&model, 1, &prompt)).expect("has capacity");
     let (expected, _) = run(&mut source);
     let inventory = source.inventory();
@@ -288,7 +292,8 @@ fn step_time_scales_with_uncached_work() {
         engine.submit(request).expect("has capacity");
         run(&mut engine).1
     };
-    let (cold, warm) = (first_token(1), first_token(2));
+    let cold = first_token(1);
+    let warm = first_token(2);
     assert!(warm < cold / 4, "{cold:?} {warm:?}");
     let terms = |terms| TimingModel { curve: LatencyCurve::Terms(terms), ..timing };
     for (timing, name) in [

@@ -113,7 +113,9 @@ impl GeneratorState {
     pub(super) fn from_bytes(bytes: &[u8; Self::BYTES]) -> Self {
         let read_u64 = |start: usize| (0..8).fold(0, |value, byte| value | u64::from(bytes[start + byte]) << (8 * byte));
         let read_u32 = |start: usize| read_u64(start) as u32;
-        let (output_len, word, offset) = (read_u32(16), read_u32(20), read_u32(24));
+        let output_len = read_u32(16);
+        let word = read_u32(20);
+        let offset = read_u32(24);
         let ended = (read_u64(24) >> 32) as u32;
         Self { digest: read_u64(0), seed: read_u64(8), output_len, word, offset, ended }
     }

@@ -169,7 +169,8 @@ impl TimingModel {
     /// Returns the time to prefill `tokens` on an idle engine in chunks of `chunk_size`.
     #[must_use]
     pub fn prefill_time(&self, tokens: u64, chunk_size: u32) -> Duration {
-        let (mut start, mut time) = (0, Duration::ZERO);
+        let mut start = 0;
+        let mut time = Duration::ZERO;
         while start < tokens {
             let count = (tokens - start).min(u64::from(chunk_size.max(1)));
             let attention_pairs = count as f64 * (start as f64 + (count as f64 - 1.0) / 2.0);

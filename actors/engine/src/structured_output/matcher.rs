@@ -110,7 +110,8 @@ impl GrammarMatcher {
         if self.allows(proposed) && !text(proposed).starts_with(b" ") {
             return proposed;
         }
-        let (keep_open, allowed_proposal) = (self.output.len() < SIMULATED_OUTPUT_TOKENS, self.allows(proposed).then_some(proposed));
+        let keep_open = self.output.len() < SIMULATED_OUTPUT_TOKENS;
+        let allowed_proposal = self.allows(proposed).then_some(proposed);
         let allowed_token = |bytes: &[u8]| trie.token_id_at_bytes(bytes).filter(|token| self.allows(*token));
         let eos = || trie.eos_tokens().iter().copied().find(|token| self.allows(*token));
         let preferred = if keep_open {

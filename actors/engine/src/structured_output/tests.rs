@@ -145,7 +145,8 @@ fn num_entries(grammars: &GrammarCache) -> usize {
 fn reference_chains() -> [StructuredOutput; 3] {
     let name = |index: usize| format!("{index:x}").replace(|c: char| c.is_ascii_digit(), "g") + &format!("{index}");
     let chain = |first: String, link: &dyn Fn(usize) -> String, last: &dyn Fn(usize) -> String| {
-        let (mut text, mut index) = (first, 0);
+        let mut text = first;
+        let mut index = 0;
         while text.len() < MAX_CONSTRAINT_BYTES - 200 {
             text += &link(index);
             index += 1;
@@ -246,7 +247,8 @@ fn is_valid(schema: &Value, value: &Value) -> bool {
         return values.contains(value);
     }
     let within = |size: usize, min: &str, max: &str| {
-        let (min, max) = (schema[min].as_u64().unwrap_or(0), schema[max].as_u64().unwrap_or(u64::MAX));
+        let min = schema[min].as_u64().unwrap_or(0);
+        let max = schema[max].as_u64().unwrap_or(u64::MAX);
         (min..=max).contains(&(size as u64))
     };
     match (schema["type"].as_str().expect("a type"), value) {
@@ -288,7 +290,8 @@ proptest! {
 
     #[test]
     fn mask_depends_only_on_output_tokens(json_schema in schemas(), seed in any::<u64>()) {
-        let (grammars, other_grammars) = (grammar_cache(), grammar_cache());
+        let grammars = grammar_cache();
+        let other_grammars = grammar_cache();
         let constraint = schema(&json_schema);
         let output = tokens(&random_output(&grammars, &constraint, seed).unwrap_or_default());
         let mut matcher = grammars.create_matcher(&constraint, &[]).expect("compiles");

@@ -109,7 +109,8 @@ impl SkipTracker {
     }
 
     fn can_add_group(&self, tenant: &Arc<str>) -> bool {
-        let (tenant_count, total) = (self.tenant_counts(tenant).0, self.groups.len());
+        let tenant_count = self.tenant_counts(tenant).0;
+        let total = self.groups.len();
         tenant_count < MAX_GROUPS_PER_TENANT && total < MAX_GROUPS || tenant_count == 0 && total < 2 * MAX_GROUPS
     }
 

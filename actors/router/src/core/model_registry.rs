@@ -48,7 +48,9 @@ impl ModelRegistry {
     /// Creates an empty registry, or fails if `policy` is invalid. `seed` breaks ties.
     pub(super) fn new(policy: PolicyConfig, seed: u64) -> Result<Self, PolicyError> {
         policy.build()?;
-        let (routers, model_by_worker, suspects) = (HashMap::new(), HashMap::new(), HashSet::new());
+        let routers = HashMap::new();
+        let model_by_worker = HashMap::new();
+        let suspects = HashSet::new();
         Ok(Self { policy, seed, thresholds: None, routers, model_by_worker, suspects, retired: VecDeque::new() })
     }
 

@@ -49,7 +49,8 @@ impl PeerCandidates {
     /// Iterates over the best peers other than `slot`.
     fn sources_for(&self, slot: Slot) -> impl Iterator<Item = Slot> {
         let first = |list: &[Option<Slot>; 2]| list.iter().flatten().copied().find(|peer| *peer != slot);
-        let (device, all_tiers) = (first(&self.device), first(&self.all_tiers));
+        let device = first(&self.device);
+        let all_tiers = first(&self.all_tiers);
         device.into_iter().chain(all_tiers.filter(|all_tiers| Some(*all_tiers) != device))
     }
 }
@@ -153,7 +154,8 @@ pub(super) fn plan_pull_to_alternative(
     eligible: &[Slot],
     selected: Slot,
 ) -> Option<(Slot, KvSourcePlan)> {
-    let (scorer, workers) = (LatencyScorer::default(), ctx.workers);
+    let scorer = LatencyScorer::default();
+    let workers = ctx.workers;
     let selected_ms = scorer.cost_terms(ctx, selected).total();
     // No pull can be fast enough.
     if selected_ms <= (OVERHEAD_MS + workers.rates[selected].step_ms) * MIN_PULL_SPEEDUP {

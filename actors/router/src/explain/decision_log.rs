@@ -81,7 +81,9 @@ impl LogEntry {
         let list = &mut self.terms;
         terms(&mut |name, value| list.push((name, value)));
         let CandidateSnapshot { identity: (worker, incarnation), hit_blocks, in_flight, queued_tokens, cost, ttft_ms, offloaded } = candidate;
-        let (worker, incarnation, terms_end) = (worker.clone(), *incarnation, self.terms.len());
+        let worker = worker.clone();
+        let incarnation = *incarnation;
+        let terms_end = self.terms.len();
         self.rows.push(CandidateRow {
             worker,
             incarnation,
@@ -148,8 +150,12 @@ impl DecisionLog {
         rows.clear();
         terms.clear();
         open_breakers.clear();
-        let (outcome, regret_ms, queue_ms, source) = (None, None, 0.0, None);
-        let (migration, queue_reason) = (None, "");
+        let outcome = None;
+        let regret_ms = None;
+        let queue_ms = 0.0;
+        let source = None;
+        let migration = None;
+        let queue_reason = "";
         let entry =
             LogEntry { reservation, header, rows, terms, outcome, regret_ms, open_breakers, queue_ms, queue_reason, source, migration };
         self.ring.push_back(entry);
@@ -159,7 +165,8 @@ impl DecisionLog {
 
     pub(crate) fn record_outcome(&mut self, reservation: ReservationId, outcome: RequestOutcome, regret_ms: Option<f64>) {
         if let Some(index) = self.index_of(reservation) {
-            (self.ring[index].outcome, self.ring[index].regret_ms) = (Some(outcome), regret_ms);
+            self.ring[index].outcome = Some(outcome);
+            self.ring[index].regret_ms = regret_ms;
         }
     }
 

@@ -186,7 +186,8 @@ impl LatencyScorer {
     #[must_use]
     pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: Slot) -> CostTerms {
         let factors = RequestFactors::new(ctx.request, self);
-        let (onboard, hits) = (ctx.onboard_plan(slot), ctx.hits[slot]);
+        let onboard = ctx.onboard_plan(slot);
+        let hits = ctx.hits[slot];
         let prefill_tokens = ctx.prefill_tokens(slot);
         let worker = ctx.workers.columns.worker(slot);
         let discounted_tokens = self.popular_prefix.discount_blocks(hits + onboard.blocks) * f64::from(ctx.request.block_size);
@@ -216,9 +217,11 @@ impl Scorer for LatencyScorer {
 
     fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
         let factors = RequestFactors::new(ctx.request, self);
-        let (prompt_tokens, block_size) = (f64::from(ctx.request.max_prefill_tokens()), f64::from(ctx.request.block_size));
+        let prompt_tokens = f64::from(ctx.request.max_prefill_tokens());
+        let block_size = f64::from(ctx.request.block_size);
         let num_slots = costs.len().min(ctx.workers.num_slots()).min(ctx.hits.len());
-        let (costs, hits) = (&mut costs[..num_slots], &ctx.hits[..num_slots]);
+        let costs = &mut costs[..num_slots];
+        let hits = &ctx.hits[..num_slots];
         let uncached_tokens = |hits: f64| fast_max(prompt_tokens - hits * block_size, 1.0);
         let onboarding = ctx.offloaded.iter().take(num_slots).enumerate().filter(|(_, offloaded)| offloaded.has_blocks());
         let onboarding: Vec<(Slot, f64)> = onboarding.map(|(slot, _)| (slot, costs[slot])).collect();

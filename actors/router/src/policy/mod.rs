@@ -98,7 +98,8 @@ impl ScoringContext<'_> {
     pub fn onboard_plan(&self, slot: Slot) -> OnboardPlan {
         let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
         let Some(rates) = self.workers.reports[slot].tiers.filter(|_| offloaded.has_blocks()) else { return OnboardPlan::default() };
-        let (hits, block_size) = (self.hits[slot], self.request.block_size.max(1));
+        let hits = self.hits[slot];
+        let block_size = self.request.block_size.max(1);
         // The last token is always computed.
         let max_blocks = (self.request.max_prefill_tokens().saturating_sub(1) / block_size).saturating_sub(hits);
         offloaded.with_device_hits(hits).plan_onboard(rates, f64::from(block_size) * self.workers.columns.worker(slot).prefill_ms_per_token, max_blocks)

@@ -82,12 +82,14 @@ impl PopularPrefixDiscount {
     fn build_discounts(&mut self, recompute_weight: f64) {
         let Self { levels, discounts, max_depth, .. } = self;
         let mut cumulative = [0.0; MAX_LEVELS + 1];
-        let (mut previous_depth, mut sum) = (0, 0.0);
+        let mut previous_depth = 0;
+        let mut sum = 0.0;
         for (index, (depth, replicas)) in levels.iter().rev().enumerate() {
             let replicas = f64::from(*replicas);
             let per_block = if replicas > MAX_FULL_COST_REPLICAS { 1.0 - MAX_FULL_COST_REPLICAS / replicas + recompute_weight } else { 0.0 };
             sum += f64::from(*depth - previous_depth) * per_block;
-            (previous_depth, cumulative[index + 1]) = (*depth, sum);
+            previous_depth = *depth;
+            cumulative[index + 1] = sum;
         }
         *max_depth = if sum > 0.0 { previous_depth as usize } else { 0 };
         if *max_depth > discounts.len() {
@@ -98,7 +100,8 @@ impl PopularPrefixDiscount {
         for ((depth, _), cached_discount) in levels.iter().rev().zip(cumulative).filter(|_| sum > 0.0) {
             let (level, deeper) = rest.split_at_mut((*depth - previous_depth) as usize);
             level.fill(sum - cached_discount);
-            (rest, previous_depth) = (deeper, *depth);
+            rest = deeper;
+            previous_depth = *depth;
         }
     }
 
@@ -162,10 +165,12 @@ mod tests {
             }
         }
         let replicas: Vec<f64> = (0..levels.len()).map(|index| levels[index..].iter().map(|(_, n)| n).sum()).collect();
-        let (mut previous_depth, mut cumulative) = (0, 0.0);
+        let mut previous_depth = 0;
+        let mut cumulative = 0.0;
         for ((depth, level), replicas) in levels.iter_mut().zip(replicas) {
             cumulative += f64::from(*depth - previous_depth) * (1.0 - (MAX_FULL_COST_REPLICAS / replicas).min(1.0));
-            (previous_depth, *level) = (*depth, cumulative);
+            previous_depth = *depth;
+            *level = cumulative;
         }
         levels
     }
@@ -193,7 +198,8 @@ mod tests {
         let popular = from_hits(&hits);
         assert!(popular.levels.len() <= MAX_LEVELS);
         for (shallower, deeper) in hits.iter().zip(&hits[1..]) {
-            let (a, b) = (popular.discount_blocks(*shallower), popular.discount_blocks(*deeper));
+            let a = popular.discount_blocks(*shallower);
+            let b = popular.discount_blocks(*deeper);
             assert!(a.is_finite() && a >= b && b >= 0.0, "{shallower} {a} {b}");
         }
     }

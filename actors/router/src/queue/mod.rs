@@ -190,7 +190,8 @@ impl<T> FairQueue<T> {
             None => 0,
         };
         let entry = self.entries.get(&entry_id)?;
-        let (priority, attrs) = (effective_priority(&entry.attrs), entry.attrs.clone());
+        let priority = effective_priority(&entry.attrs);
+        let attrs = entry.attrs.clone();
         if let Some(class) = self.classes.get_mut(&priority) {
             class.charge(&attrs, attrs.cost_tokens.saturating_sub(attrs.uncached_tokens) + prefill_tokens);
         }

@@ -97,7 +97,8 @@ impl<T> FairQueue<T> {
     pub(crate) fn update_prefill_time(&mut self, entry_id: EntryId, prefill: Duration) {
         let Some(entry) = self.entries.get_mut(&entry_id).filter(|entry| !entry.parked) else { return };
         entry.attrs.prefill_time = prefill;
-        let (old_key, key) = (entry.sort_key, self.config.sort_key(&entry.attrs, entry.enqueued_at));
+        let old_key = entry.sort_key;
+        let key = self.config.sort_key(&entry.attrs, entry.enqueued_at);
         if key != old_key {
             entry.sort_key = key;
             if let Some(class) = self.classes.get_mut(&effective_priority(&entry.attrs)) {

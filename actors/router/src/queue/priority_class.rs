@@ -50,7 +50,8 @@ impl TenantQueue {
         let mut candidates: Vec<EntryId> = entries.iter().take(head_len).map(|(_, entry_id)| *entry_id).collect();
         let Some(last) = entries.iter().nth(head_len - 1).copied() else { return candidates };
         // Resume at the cursor and stop at entries too far back to reach the head.
-        let (from, max_key) = (rescore_cursor.map_or(last, |rescore_cursor| last.max(rescore_cursor)), first.0.saturating_add(key_span));
+        let from = rescore_cursor.map_or(last, |rescore_cursor| last.max(rescore_cursor));
+        let max_key = first.0.saturating_add(key_span);
         let rest = entries.range((Excluded(from), Unbounded)).take_while(|(key, _)| *key <= max_key);
         let window: Vec<(u64, EntryId)> = rest.take(window_len).copied().collect();
         // Wrap around after a partial window.
@@ -111,7 +112,8 @@ impl PriorityClass {
     }
 
     pub(super) fn insert(&mut self, attrs: &QueueAttributes, key: u64, entry_id: EntryId) {
-        let (virtual_time, name) = (self.virtual_time, attrs.tenant.clone());
+        let virtual_time = self.virtual_time;
+        let name = attrs.tenant.clone();
         let tenant = self.tenants.entry(name.clone()).or_default();
         if tenant.is_backlogged() {
             self.total_weight -= u64::from(tenant.weight);

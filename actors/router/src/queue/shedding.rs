@@ -75,9 +75,11 @@ impl<T> FairQueue<T> {
         usage.weight = attrs.weight;
         let class_count = usage.classes.entry(attrs.priority).or_default();
         if is_insert {
-            (*class_count, usage.num_queued) = (*class_count + 1, usage.num_queued + 1);
+            *class_count = *class_count + 1;
+            usage.num_queued = usage.num_queued + 1;
         } else {
-            (*class_count, usage.num_queued) = (class_count.saturating_sub(1), usage.num_queued.saturating_sub(1));
+            *class_count = class_count.saturating_sub(1);
+            usage.num_queued = usage.num_queued.saturating_sub(1);
         }
         if *class_count == 0 {
             usage.classes.remove(&attrs.priority);

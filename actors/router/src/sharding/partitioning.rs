@@ -53,8 +53,10 @@ impl PartitionScaler {
             return self.desired.unwrap_or(1);
         }
         let rate = self.num_requests as f64 / elapsed.as_secs_f64();
-        (self.window_start, self.num_requests) = (Some(now), 0);
-        let (partitions, previous) = (partitions.max(1), self.desired.unwrap_or(1));
+        self.window_start = Some(now);
+        self.num_requests = 0;
+        let partitions = partitions.max(1);
+        let previous = self.desired.unwrap_or(1);
         let busy = rate * 4.0 >= config.max_rate;
         let low_rate_since = *self.low_rate_since.get_or_insert(now);
         let desired = if rate > config.max_rate {
@@ -109,7 +111,8 @@ mod tests {
 
         /// Spreads one second of requests evenly and returns the new partition count.
         fn run_second(&mut self, decisions: u64) -> u32 {
-            let (partitions, routers) = (self.partitions(), self.shards.len());
+            let partitions = self.partitions();
+            let routers = self.shards.len();
             for index in 0..decisions {
                 let partition = index % u64::from(partitions);
                 self.shards[partition as usize % routers].record_request();

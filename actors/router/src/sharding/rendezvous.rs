@@ -88,7 +88,8 @@ mod tests {
         #[test]
         fn doubling_splits_each_partition_in_two(hash: u128, num_partitions in 0u32..6) {
             let num_partitions = 1 << num_partitions;
-            let (before, after) = (partition_for(None, Some(BlockHash(hash)), num_partitions), partition_for(None, Some(BlockHash(hash)), num_partitions * 2));
+            let before = partition_for(None, Some(BlockHash(hash)), num_partitions);
+            let after = partition_for(None, Some(BlockHash(hash)), num_partitions * 2);
             prop_assert!(after == before || after == before + num_partitions);
         }
     }

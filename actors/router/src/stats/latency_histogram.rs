@@ -99,7 +99,8 @@ mod tests {
             let mut sorted = samples.clone();
             sorted.sort_by(f64::total_cmp);
             let rank = (sorted.len() as f64 * quantile).ceil().max(1.0) as usize;
-            let (exact, estimate) = (sorted[rank - 1], histogram.quantile(quantile).expect("not empty"));
+            let exact = sorted[rank - 1];
+            let estimate = histogram.quantile(quantile).expect("not empty");
             prop_assert!(estimate / exact < 1.1 && exact / estimate < 1.1, "{estimate} for {exact}");
         }
 
@@ -108,7 +109,8 @@ mod tests {
             first in proptest::collection::vec(0.0f64..1e5, 0..50),
             second in proptest::collection::vec(0.0f64..1e5, 0..50),
         ) {
-            let (mut before, mut second_only) = (LatencyHistogram::default(), LatencyHistogram::default());
+            let mut before = LatencyHistogram::default();
+            let mut second_only = LatencyHistogram::default();
             first.iter().for_each(|ms| before.record(*ms));
             let mut after = before.clone();
             second.iter().for_each(|ms| { after.record(*ms); second_only.record(*ms); });

@@ -86,7 +86,8 @@ impl CircuitBreaker {
 
     /// Records a first token and returns whether this closed the breaker.
     pub fn record_success(&mut self) -> bool {
-        (self.consecutive_failures, self.probe_started_at) = (0, None);
+        self.consecutive_failures = 0;
+        self.probe_started_at = None;
         self.open.take().is_some()
     }
 
@@ -100,7 +101,8 @@ impl CircuitBreaker {
             None if self.consecutive_failures < FAILURE_THRESHOLD => return false,
             None => MIN_OPEN_DURATION,
         };
-        (self.open, self.probe_started_at) = (Some((now + backoff, backoff)), None);
+        self.open = Some((now + backoff, backoff));
+        self.probe_started_at = None;
         true
     }
 
@@ -163,7 +165,9 @@ mod tests {
     proptest! {
         #[test]
         fn probes_are_eventually_allowed_and_never_concurrent(steps in proptest::collection::vec((0u8..4, 0u64..4_000), 0..100)) {
-            let (mut breaker, mut now, mut probe_started_at) = (CircuitBreaker::default(), ms(0), None::<Duration>);
+            let mut breaker = CircuitBreaker::default();
+            let mut now = ms(0);
+            let mut probe_started_at = None::<Duration>;
             for (action, elapsed_ms) in steps {
                 now += ms(elapsed_ms);
                 match action {

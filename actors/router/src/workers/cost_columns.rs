@@ -135,10 +135,16 @@ impl CostColumns {
     pub(crate) fn accumulate(&self, costs: &mut [f64], hits: &[u32], cost_fn: impl Fn(WorkerCosts, u32) -> f64) {
         // Slicing to one length removes bounds checks and lets the loop vectorize.
         let num_slots = costs.len().min(hits.len());
-        let (costs, hits) = (&mut costs[..num_slots], &hits[..num_slots]);
-        let (queue_ms, prefill_ms_per_token, step_ms) = (&self.queue_ms[..num_slots], &self.prefill_ms_per_token[..num_slots], &self.step_ms[..num_slots]);
-        let (step_tokens, slot_wait_ms) = (&self.step_tokens[..num_slots], &self.slot_wait_ms[..num_slots]);
-        let (interference_ms, free_blocks, block_wait_ms) = (&self.interference_ms[..num_slots], &self.free_blocks[..num_slots], &self.block_wait_ms[..num_slots]);
+        let costs = &mut costs[..num_slots];
+        let hits = &hits[..num_slots];
+        let queue_ms = &self.queue_ms[..num_slots];
+        let prefill_ms_per_token = &self.prefill_ms_per_token[..num_slots];
+        let step_ms = &self.step_ms[..num_slots];
+        let step_tokens = &self.step_tokens[..num_slots];
+        let slot_wait_ms = &self.slot_wait_ms[..num_slots];
+        let interference_ms = &self.interference_ms[..num_slots];
+        let free_blocks = &self.free_blocks[..num_slots];
+        let block_wait_ms = &self.block_wait_ms[..num_slots];
         for index in 0..num_slots {
             let worker = WorkerCosts {
                 queue_ms: queue_ms[index],
@@ -221,7 +227,9 @@ impl CostColumns {
         let is_unlimited = limits.max_num_seqs == 0 || in_flight == 0;
         self.free_seqs[slot] = if is_unlimited { u32::MAX } else { max_in_flight.saturating_sub(in_flight) };
         // Counts stay far below 2^52, where these conversions would start to round.
-        let (in_flight, queued_tokens, used_blocks) = (f64::from(in_flight), queued_tokens as f64, used_blocks as f64);
+        let in_flight = f64::from(in_flight);
+        let queued_tokens = queued_tokens as f64;
+        let used_blocks = used_blocks as f64;
         let max_num_seqs = f64::from(limits.max_num_seqs);
         let decoding = in_flight.min(max_num_seqs.max(1.0));
         let step_ms = rates.step_ms + decoding * rates.decode_ms_per_sequence;

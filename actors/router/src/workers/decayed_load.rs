@@ -139,7 +139,8 @@ mod tests {
         fn sums_stay_finite_and_match_reference_ranking(
             steps in proptest::collection::vec((0usize..4, 0.0f64..1e6, 0u64..2_000), 1..60),
         ) {
-            let (mut load, mut now) = (with_workers(4), Duration::ZERO);
+            let mut load = with_workers(4);
+            let mut now = Duration::ZERO;
             let mut history: Vec<(usize, f64, Duration)> = Vec::new();
             for (slot, work, pause) in steps {
                 now += Duration::from_secs(pause);

@@ -108,7 +108,8 @@ impl Eligibility {
         }
         let sequences = request.num_choices.max(1);
         let (tokens, block_size) = prompt_and_block_size(request);
-        let (columns, any_backoff) = (&workers.columns, now < self.latest_backoff_end);
+        let columns = &workers.columns;
+        let any_backoff = now < self.latest_backoff_end;
         if !any_backoff && columns.all_fit(sequences, tokens.max(1.0), block_size) {
             return;
         }
@@ -130,7 +131,8 @@ impl Eligibility {
         if workers.thresholds().is_some() && !self.any_has_capacity(workers, eligible, now) {
             return;
         }
-        let (columns, sequences) = (&workers.columns, request.num_choices.max(1));
+        let columns = &workers.columns;
+        let sequences = request.num_choices.max(1);
         let any_backoff = workers.thresholds().is_some() && now < self.latest_backoff_end;
         for slot in eligible.iter().copied().filter(|slot| !(any_backoff && self.is_backing_off(*slot, now))) {
             if columns.free_seqs[slot] >= sequences || workers.thresholds().is_none() {

@@ -87,7 +87,8 @@ impl InflightPrefixes {
 
 /// Each block hash covers its whole prefix, so binary search finds the first mismatch.
 fn common_prefix_len(a: &[BlockHash], b: &[BlockHash]) -> usize {
-    let (mut same, mut different) = (0, a.len().min(b.len()) + 1);
+    let mut same = 0;
+    let mut different = a.len().min(b.len()) + 1;
     while same + 1 < different {
         let middle = same.midpoint(different);
         if a[middle - 1] == b[middle - 1] {

@@ -157,7 +157,8 @@ mod tests {
             let offloaded = OffloadedHits { device, host, disk };
             let baseline = saved(offloaded, rates, max_blocks);
             prop_assert!(baseline >= 0.0);
-            let (on_disk, in_memory) = (OffloadedHits { disk: disk + extra, ..offloaded }, OffloadedHits { host: host + extra, ..offloaded });
+            let on_disk = OffloadedHits { disk: disk + extra, ..offloaded };
+            let in_memory = OffloadedHits { host: host + extra, ..offloaded };
             prop_assert!(saved(on_disk, rates, max_blocks) >= baseline - 1e-9);
             prop_assert!(saved(in_memory, rates, u32::MAX) >= saved(offloaded, rates, u32::MAX) - 1e-9);
             let faster =
@@ -166,8 +167,10 @@ mod tests {
             let promoted = offloaded.with_device_hits(device + extra);
             prop_assert!(promoted.device + promoted.host + promoted.disk == (device + host + disk).max(device + extra));
             // Splitting a read or promoting its first part does not change which blocks are read.
-            let (end, split) = (offloaded.depths()[2], (device + extra).min(offloaded.depths()[2]));
-            let (whole, parts) = (offloaded.plan_reads(rates, 0, end), [offloaded.plan_reads(rates, 0, split), offloaded.plan_reads(rates, split, end)]);
+            let end = offloaded.depths()[2];
+            let split = (device + extra).min(offloaded.depths()[2]);
+            let whole = offloaded.plan_reads(rates, 0, end);
+            let parts = [offloaded.plan_reads(rates, 0, split), offloaded.plan_reads(rates, split, end)];
             prop_assert_eq!(whole.host + whole.disk, host + disk);
             prop_assert_eq!(parts[0].host + parts[1].host, host);
             prop_assert_eq!(parts[0].disk + parts[1].disk, disk);

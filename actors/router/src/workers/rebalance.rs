@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn migrates_one_request_at_a_time_until_stop_ratio() {
-        let (mut rebalancer, mut running) = (Rebalancer::default(), [12u32, 1]);
+        let mut rebalancer = Rebalancer::default();
+        let mut running = [12u32, 1];
         let mut migration_times = Vec::new();
         for tick in 0..100u64 {
             let estimates = [estimate(0, running[0]), estimate(1, running[1])];
@@ -158,7 +159,9 @@ mod tests {
         fn migrations_have_valid_targets_and_respect_interval(
             samples in proptest::collection::vec((1u64..400, proptest::collection::vec((0u32..20, 0u32..3), 1..6)), 1..80),
         ) {
-            let (mut rebalancer, mut now, mut last_migration) = (Rebalancer::default(), 0, None);
+            let mut rebalancer = Rebalancer::default();
+            let mut now = 0;
+            let mut last_migration = None;
             for (elapsed_ms, workers) in samples {
                 now += elapsed_ms;
                 let estimates: Vec<StepEstimate> = workers

@@ -59,7 +59,8 @@ impl LinearRegression {
         if self.weight <= 0.0 {
             return (0.0, 0.0);
         }
-        let (x, y) = (self.x / self.weight, self.y / self.weight);
+        let x = self.x / self.weight;
+        let y = self.y / self.weight;
         let variance = (self.xx / self.weight - x * x).max(0.0);
         let covariance = self.xy / self.weight - x * y;
         // The prior weighs as much as a standard deviation of 5% of the mean.
@@ -91,7 +92,8 @@ impl StepTimeModel {
         }
         self.steps = self.steps.saturating_add(1);
         // Token counts of a step are small; the conversions are exact.
-        let (prefill_tokens, sampled_tokens) = (step.prefill_tokens as f64, step.sampled_tokens as f64);
+        let prefill_tokens = step.prefill_tokens as f64;
+        let sampled_tokens = step.sampled_tokens as f64;
         let duration_ms = step.duration.as_secs_f64() * 1_000.0;
         if step.prefill_tokens == 0 {
             self.decode.observe(sampled_tokens, duration_ms);
@@ -126,7 +128,8 @@ mod tests {
     fn mixed_steps_recover_all_rates() {
         let mut model = StepTimeModel::default();
         for index in 0..4_000u64 {
-            let (prefill_tokens, sampled_tokens) = ((index % 3) * 100, 1 + index % 8);
+            let prefill_tokens = (index % 3) * 100;
+            let sampled_tokens = 1 + index % 8;
             model.observe(step(7.0 + 0.25 * prefill_tokens as f64 + 0.5 * sampled_tokens as f64, prefill_tokens, sampled_tokens));
         }
         let rates = model.rates().expect("enough steps");
@@ -162,10 +165,12 @@ mod tests {
 
     #[test]
     fn rates_converge_within_min_steps() {
-        let (mut lightly_used, mut heavily_used) = (StepTimeModel::default(), StepTimeModel::default());
+        let mut lightly_used = StepTimeModel::default();
+        let mut heavily_used = StepTimeModel::default();
         run_conversations(&mut lightly_used, u64::from(MIN_STEPS));
         run_conversations(&mut heavily_used, 5_000);
-        let (lightly_used, heavily_used) = (lightly_used.rates().expect("enough steps"), heavily_used.rates().expect("enough steps"));
+        let lightly_used = lightly_used.rates().expect("enough steps");
+        let heavily_used = heavily_used.rates().expect("enough steps");
         assert_eq!(lightly_used.snap_to(heavily_used), heavily_used, "{lightly_used:?}");
     }
 

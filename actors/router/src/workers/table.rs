@@ -226,7 +226,8 @@ impl WorkerTable {
         let report = &self.reports[slot];
         // Reservations undercount after a shard restart, and reports undercount when they are late.
         let in_flight = (report.running + report.waiting + self.unreported_seqs[slot]).max(self.sequences[slot]);
-        let (queued, used_blocks) = (self.queued_tokens(slot), self.used_blocks(slot));
+        let queued = self.queued_tokens(slot);
+        let used_blocks = self.used_blocks(slot);
         self.columns.refresh(slot, self.rates[slot], self.limits[slot], in_flight, queued, used_blocks);
         let (available_blocks, has_capacity) = self.thresholds.map_or((u64::MAX, true), |(thresholds, block_size)| {
             (thresholds.available_blocks(self, slot, block_size), thresholds.has_capacity(self, slot, block_size))

@@ -47,7 +47,10 @@ impl SimCluster<'_> {
         let stats = RequestStats { arrived_at: self.now, index: request, prompt_tokens: tokens.len() as u32, parent_tokens, ..RequestStats::default() };
         let gateway = self.pick_gateway(request);
         let state = &mut self.requests[request];
-        (state.tokens, state.hashes, state.stats, state.gateway) = (Some(tokens), hashes, stats, gateway);
+        state.tokens = Some(tokens);
+        state.hashes = hashes;
+        state.stats = stats;
+        state.gateway = gateway;
         let delay = self.frozen_until(gateway).map_or(Duration::ZERO, |until| until - self.now);
         self.schedule(delay, Event::SendRouteRequest { request, attempt: 0 });
     }
@@ -73,7 +76,8 @@ impl SimCluster<'_> {
     pub(super) fn free_unused_tokens(&mut self, request: usize) {
         let state = &mut self.requests[request];
         if state.done && state.dependents.is_empty() {
-            (state.tokens, state.output) = (None, Vec::new());
+            state.tokens = None;
+            state.output = Vec::new();
         }
     }
 
@@ -128,7 +132,8 @@ impl SimCluster<'_> {
     pub(super) fn on_routed(&mut self, request: usize, decision: &RoutingDecision) {
         let worker = self.workers.iter().position(|worker| worker.id == decision.worker).unwrap_or_default();
         let state = &mut self.requests[request];
-        (state.stats.worker, state.stats.predicted_cached_tokens) = (worker, decision.hit_blocks * BLOCK_SIZE);
+        state.stats.worker = worker;
+        state.stats.predicted_cached_tokens = decision.hit_blocks * BLOCK_SIZE;
         if request.is_multiple_of(REGRET_SAMPLE_INTERVAL) {
             self.record_regret(request);
         }

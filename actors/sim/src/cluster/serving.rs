@@ -105,7 +105,8 @@ impl SimCluster<'_> {
         self.result.completion_times.push(self.now);
         let state = &self.requests[request];
         let outcome = RequestOutcome { answer_tokens: state.num_output_tokens, ..RequestOutcome::default() };
-        let (gateway, worker) = (state.gateway, state.stats.worker);
+        let gateway = state.gateway;
+        let worker = state.stats.worker;
         self.record_progress(request, RequestProgress::Completed(outcome));
         self.requests[request].hashes = Arc::default();
         let inflight = &mut self.gateways[gateway].inflight[worker];

@@ -55,7 +55,8 @@ fn catalog_with_cards(nodes: Vec<NodeView>, cards: &[&Capabilities]) -> Catalog 
 }
 
 fn node(name: &str, state: NodeState, instances: Vec<Instance>) -> NodeView {
-    let (node, address) = (NodeId::new(name).expect("name"), ([127, 0, 0, 1], 7).into());
+    let node = NodeId::new(name).expect("name");
+    let address = ([127, 0, 0, 1], 7).into();
     let record = NodeRecord { version: 1, instances, ..NodeRecord::new(node, Incarnation(3), address) };
     NodeView { record: Arc::new(record), state }
 }
@@ -143,7 +144,8 @@ fn worker_with_unfetched_card_is_pending() {
     assert!(catalog.models.is_empty() && catalog.rejected.is_empty());
     assert_eq!(catalog.missing_cards.into_iter().collect::<Vec<_>>(), [digest(&caps).0]);
     let mut partial = NodeRecord::clone(&serving().record);
-    (partial.partial, partial.instances[0].card) = (true, None);
+    partial.partial = true;
+    partial.instances[0].card = None;
     let view = NodeView { record: Arc::new(partial), state: NodeState::Alive };
     let catalog = catalog_with_cards(vec![view], &[&caps]);
     assert!(catalog.models.is_empty() && catalog.rejected.is_empty() && catalog.missing_cards.is_empty());
@@ -159,7 +161,8 @@ fn temporarily_unreachable_model_is_pending() {
     assert!(catalog_with_cards(vec![serving(NodeState::Alive)], &[]).is_pending(model), "the card is being fetched");
     assert!(catalog_with_cards(vec![serving(NodeState::Unreachable)], &[&caps]).is_pending(model), "the link is reconnecting");
     let mut partial = NodeRecord::clone(&serving(NodeState::Alive).record);
-    (partial.partial, partial.instances[0].card) = (true, None);
+    partial.partial = true;
+    partial.instances[0].card = None;
     let partial = NodeView { record: Arc::new(partial), state: NodeState::Alive };
     assert!(catalog_with_cards(vec![partial], &[&caps]).is_pending(model), "the node record is partial");
     let unsynced = NodeRecord { version: 0, ..NodeRecord::clone(&node("b", NodeState::Alive, Vec::new()).record) };

@@ -188,7 +188,8 @@ fn buckets(seq: u64, cached: &HashSet<BlockHash>, request: ResyncRequest) -> Vec
         parts.push(Vec::new());
         let last = parts.len() - 1;
         let part = move |(index, blocks)| {
-            let (tier, has_more) = (request.tier, index < last);
+            let tier = request.tier;
+            let has_more = index < last;
             BucketPart { worker: worker(), incarnation: INCARNATION, seq, tier, bucket, has_more, blocks }
         };
         parts.into_iter().enumerate().map(part)

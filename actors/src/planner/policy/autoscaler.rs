@@ -292,7 +292,8 @@ impl Autoscaler {
 
     /// Returns the role to add if prefill or decode is under the minimum replica count.
     fn role_under_minimum(&self, replicas: ReplicaCounts) -> Option<WorkerRole> {
-        let (min, is_disaggregated) = (self.config.min_replicas.max(1), replicas.is_disaggregated());
+        let min = self.config.min_replicas.max(1);
+        let is_disaggregated = replicas.is_disaggregated();
         match (replicas.decode + replicas.both < min, replicas.prefill + replicas.both < min) {
             // If all workers have one role, they run both phases.
             (true, _) if replicas.prefill == replicas.total() && replicas.total() >= min => None,
@@ -457,10 +458,12 @@ fn scale_up_reason(replicas: ReplicaCounts, min_demand: PhaseReplicas, estimate:
         (false, true) => "ITL above target: ",
         (false, false) => "",
     };
-    let (prefill, decode) = (min_demand.prefill, min_demand.decode);
+    let prefill = min_demand.prefill;
+    let decode = min_demand.decode;
     if replicas.is_disaggregated() {
         let allocation = replicas.allocate(min_demand);
-        let (p, d) = (allocation.prefill, allocation.decode);
+        let p = allocation.prefill;
+        let d = allocation.decode;
         return format!(
             "{violation}prefill needs {prefill:.1} replicas (current: {p:.1}), decode needs {decode:.1} (current: {d:.1})"
         );

@@ -110,7 +110,9 @@ impl ReplicaCounts {
 
     /// Returns the prefill, decode and aggregated counts.
     fn effective_counts(self) -> (f64, f64, f64) {
-        let (prefill, decode, both) = (f64::from(self.prefill), f64::from(self.decode), f64::from(self.both));
+        let prefill = f64::from(self.prefill);
+        let decode = f64::from(self.decode);
+        let both = f64::from(self.both);
         // If one phase has no workers, the remaining workers run both.
         if self.prefill + self.both == 0 {
             (0.0, 0.0, decode)

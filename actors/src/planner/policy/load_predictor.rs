@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn trend_leads_ramp_and_converges_on_plateau() {
-        let (mut constant, mut trend) = (LoadPredictor::new(PredictorKind::Constant), LoadPredictor::new(PredictorKind::Trend));
+        let mut constant = LoadPredictor::new(PredictorKind::Constant);
+        let mut trend = LoadPredictor::new(PredictorKind::Trend);
         for step in 0..20 {
             constant.observe(f64::from(step));
             trend.observe(f64::from(step));

@@ -212,7 +212,8 @@ impl DecodeModel {
         let decoders = || healthy.iter().filter(|worker| worker.role.can_decode());
         let num_workers = decoders().count() as f64;
         let sum = |field: fn(&WorkerObservation) -> u32| decoders().map(|worker| f64::from(field(worker))).sum::<f64>();
-        let (blocks, pinned) = (sum(|worker| worker.blocks), sum(|worker| worker.blocks_pinned));
+        let blocks = sum(|worker| worker.blocks);
+        let pinned = sum(|worker| worker.blocks_pinned);
         let divisor = num_workers.max(1.0);
         let context = profile.prompt_tokens + profile.output_tokens / 2.0;
         let tokens = blocks / divisor * f64::from(observation.block_size);

@@ -28,7 +28,8 @@ fn options(workers: u16, router: bool) -> NodeOptions {
     let model = Arc::new(TestModel::slow(2));
     let role = WorkerConfig { model, engine: "test".to_owned(), count: workers, role: WorkerRole::Both };
     // Generous latency targets make decisions independent of machine speed.
-    let (ttft_ms, itl_ms) = (60_000.0, 60_000.0);
+    let ttft_ms = 60_000.0;
+    let itl_ms = 60_000.0;
     let config = AutoscalerConfig { interval: Duration::from_millis(100), ttft_ms, itl_ms, ..AutoscalerConfig::default() };
     let planner = PlannerOptions { config, hook: None };
     NodeOptions { worker: (workers > 0).then_some(role), router, planner, ..NodeOptions::default() }
@@ -73,7 +74,8 @@ async fn leadership_fails_over_to_next_router() {
     let second = TestNode::with_options("plan-b", options(0, true), seeds.clone()).await;
     let workers = TestNode::with_options("plan-w", options(1, false), seeds).await;
     with_timeout("ready", workers.node.ready()).await;
-    let (node_id, other) = (first.mesh.node().clone(), second.mesh.node().clone());
+    let node_id = first.mesh.node().clone();
+    let other = second.mesh.node().clone();
     let model = ModelId::new("test").expect("name");
     let leader = starling_router::sharding::rendezvous::rank_routers(&model, 0, vec![node_id.clone(), other]).remove(0);
     let (leader, next) = if leader == node_id { (first, second) } else { (second, first) };

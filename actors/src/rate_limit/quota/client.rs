@@ -141,7 +141,8 @@ impl QuotaClient {
         account.server_remaining = Some((requested_at, lease.remaining));
         // Measuring from the request is conservative, because the server deducted the tokens later.
         account.expires_at = requested_at + LEASE_TTL;
-        (account.last_lease, account.spent) = (Some((requested_at, lease.tokens)), 0);
+        account.last_lease = Some((requested_at, lease.tokens));
+        account.spent = 0;
         if account.balance <= 0 {
             let retry_ms = lease.retry_after_ms.clamp(100, 60_000);
             account.denied_until = requested_at + Duration::from_millis(retry_ms);

@@ -189,7 +189,8 @@ impl Simulation<'_> {
             ChargeOutcome::Charged => {
                 self.history.charges.push((now, tokens));
                 if self.scenario.with_outputs {
-                    let (end, actual) = (now + self.sample(20_000), self.sample(2 * expected + 1));
+                    let end = now + self.sample(20_000);
+                    let actual = self.sample(2 * expected + 1);
                     self.pending_outputs.push((end, client, self.client_epochs[client], expected, actual));
                 }
             }
@@ -227,7 +228,10 @@ fn run(scenario: &Scenario) -> History {
 /// Checks the documented bound over one-minute windows and returns the peak fraction of it used.
 fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseError> {
     let rate = scenario.per_minute as f64 / 60.0;
-    let (mut end, mut sum, mut worst, mut next) = (0, 0u64, 0.0f64, 0);
+    let mut end = 0;
+    let mut sum = 0u64;
+    let mut worst = 0.0f64;
+    let mut next = 0;
     for (from, tokens) in &history.charges {
         while end < history.charges.len() && history.charges[end].0 < from + WINDOW_MS {
             sum += history.charges[end].1;
@@ -244,7 +248,8 @@ fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseEr
         let server_instances = history.grants.iter().filter(|times| in_window(times)).count() as f64;
         let burst = rate * BURST_SECS + 1.0;
         let seconds = WINDOW_MS as f64 / 1e3 + LEASE_TTL.as_secs_f64() * (1.0 + scenario.drift_per_mille as f64 / 500.0);
-        let (mut concurrent_servers, mut bursts) = (if scenario.partitioned { 2.0 } else { 1.0 }, server_instances * burst);
+        let mut concurrent_servers = if scenario.partitioned { 2.0 } else { 1.0 };
+        let mut bursts = server_instances * burst;
         if in_window(&history.local_grants) {
             concurrent_servers += 1.0;
             // Each client instance starts with a full fallback bucket.
@@ -312,7 +317,8 @@ fn node_removal_reassigns_only_its_tenants() {
     let owner_of = |tenant: u32, nodes: &[NodeId]| rank_owners(&format!("t{tenant}"), nodes.to_vec())[0].clone();
     let mut owned = [0; 5];
     for tenant in 0..500 {
-        let (before, after) = (owner_of(tenant, &nodes), owner_of(tenant, &nodes[1..]));
+        let before = owner_of(tenant, &nodes);
+        let after = owner_of(tenant, &nodes[1..]);
         owned[nodes.iter().position(|node| *node == before).expect("owner is a listed node")] += 1;
         assert!(before == nodes[0] || before == after);
     }
@@ -321,7 +327,8 @@ fn node_removal_reassigns_only_its_tenants() {
 
 #[test]
 fn debt_is_repaid_before_admission() {
-    let (mut server, mut quota) = (QuotaServer::default(), QuotaClient::default());
+    let mut server = QuotaServer::default();
+    let mut quota = QuotaClient::default();
     let mut lease = |quota: &mut QuotaClient, debt, requested, now| {
         let lease = server.grant(&LeaseRequest { debt, requested, ..lease_request(6_000) }, now);
         quota.apply_lease("t", lease, now);
@@ -375,7 +382,8 @@ proptest! {
 
 #[test]
 fn status_reports_remaining_tokens_and_reset_time() {
-    let (mut quota, mut server) = (QuotaClient::default(), QuotaServer::default());
+    let mut quota = QuotaClient::default();
+    let mut server = QuotaServer::default();
     let status = |quota: &QuotaClient, at| {
         let status = quota.status("t", 600, ms(at));
         (status.remaining, status.reset.as_secs())

@@ -163,7 +163,8 @@ async fn requests_end_by_their_deadline_under_worker_churn() {
             }
         }
     };
-    let (mut sent, mut served) = (0, 0);
+    let mut sent = 0;
+    let mut served = 0;
     while sent < 500 || *rounds.borrow() < CHURN_ROUNDS {
         // Without this check, a panic in the churn task would make the loop run forever.
         if sent >= 500

@@ -139,7 +139,8 @@ async fn tokenizer_is_fetched_once_and_verified() {
     let card = harness.node.client().models()[0].card.clone();
     let client = harness.node.client();
     let (first, second) = futures::join!(client.tokenizer_bundle(&card), client.tokenizer_bundle(&card));
-    let (first, second) = (first.expect("fetched"), second.expect("fetched"));
+    let first = first.expect("fetched");
+    let second = second.expect("fetched");
     assert!(std::sync::Arc::ptr_eq(&first, &second));
     assert_eq!(first.digest(), card.bundle_digest);
     let unknown = starling_protocol::model::ModelCard { bundle_digest: "0".repeat(64), ..card };

@@ -42,23 +42,27 @@ async fn shutdown(backend: TestNode, gateways: Vec<TestNode>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn simultaneous_gateways_do_not_herd() {
     let (backend, gateways) = start_cluster("herd", TestModel::slow(20), 4).await;
-    let (barrier, mut requests) = (Arc::new(Barrier::new(64)), JoinSet::new());
+    let barrier = Arc::new(Barrier::new(64));
+    let mut requests = JoinSet::new();
     for index in 0..64u32 {
         let gateway = &gateways[index as usize % GATEWAYS];
-        let (client, barrier) = (gateway.node.client().clone(), barrier.clone());
+        let client = gateway.node.client().clone();
+        let barrier = barrier.clone();
         let call = gateway.call(spec(prompt(index * 40, 4), 400), Duration::from_secs(20));
         requests.spawn(async move {
             barrier.wait().await;
             client.generate(call).await.expect("accepted")
         });
     }
-    let (mut counts, mut streams) = ([0u32; 4], Vec::new());
+    let mut counts = [0u32; 4];
+    let mut streams = Vec::new();
     while let Some(stream) = with_timeout("all are accepted", requests.join_next()).await {
         let stream = stream.expect("no panic");
         counts[usize::from(stream.worker.index)] += 1;
         streams.push(stream);
     }
-    let (max, min) = (counts.iter().max().expect("four"), counts.iter().min().expect("four"));
+    let max = counts.iter().max().expect("four");
+    let min = counts.iter().min().expect("four");
     assert!(max - min <= 2, "{counts:?}");
     drop(streams);
     shutdown(backend, gateways).await;

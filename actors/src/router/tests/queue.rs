@@ -62,7 +62,8 @@ async fn excess_requests_queue_and_complete() {
 async fn queue_orders_by_priority_then_tenant_fair_share() {
     let harness = TestNode::start_ready("queue-turns", single_sequence_model(2), 1).await;
     let mut running = saturate(&harness).await;
-    let (mut tasks, mut requests) = (JoinSet::new(), Vec::new());
+    let mut tasks = JoinSet::new();
+    let mut requests = Vec::new();
     let cases = [("low", "a", 9), ("a1", "a", 0), ("a2", "a", 0), ("a3", "a", 0), ("b1", "b", 0), ("high", "c", -9)];
     for (num_queued, (name, tenant, priority)) in cases.into_iter().enumerate() {
         let call = call(&harness, tenant, priority);
@@ -92,7 +93,8 @@ async fn canceled_requests_are_dequeued_immediately() {
     let running = saturate(&harness).await;
     let mut waiting = JoinSet::new();
     for seed in 0..5 {
-        let (client, call) = (harness.node.client().clone(), harness.call(spec(prompt(seed, 40), 3), Duration::from_secs(20)));
+        let client = harness.node.client().clone();
+        let call = harness.call(spec(prompt(seed, 40), 3), Duration::from_secs(20));
         waiting.spawn(async move { client.generate(call).await.map(drop) });
     }
     eventually("all requests are queued", || harness.node.num_queued() == 5).await;

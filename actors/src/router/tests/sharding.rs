@@ -118,7 +118,8 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
             });
             join_all(responses).await;
             index = (index + 20) % 1_000;
-            let (mut on_first, mut on_second) = (0, 0);
+            let mut on_first = 0;
+            let mut on_second = 0;
             for request in request_ids {
                 on_first += usize::from(!harness.node.explain(request).await.is_empty());
                 on_second += usize::from(!second.node.explain(request).await.is_empty());

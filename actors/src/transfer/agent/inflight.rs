@@ -128,7 +128,8 @@ fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> V
     let len = inflight.kv.memory.block_bytes;
     let mut by_grant: BTreeMap<u32, (Vec<Page>, Vec<u64>)> = BTreeMap::new();
     for copy in &inflight.copies {
-        let (local, remote) = (u64::from(copy.destination.0) * len, u64::from(copy.granted.slot.0) * len);
+        let local = u64::from(copy.destination.0) * len;
+        let remote = u64::from(copy.granted.slot.0) * len;
         let (pages, checksums) = by_grant.entry(copy.granted.grant_index).or_default();
         pages.push(Page { local, remote, len: u32::try_from(len).unwrap_or(u32::MAX) });
         checksums.push(copy.granted.checksum);

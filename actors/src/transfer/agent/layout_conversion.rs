@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn converts_in_place_without_touching_adjacent_blocks() {
-        let (dtype, order) = (KvDtype::F16, KvOrder::LayerKvTokenHeadDim);
+        let dtype = KvDtype::F16;
+        let order = KvOrder::LayerKvTokenHeadDim;
         let from =
             KvLayout { layers: 2, kv_heads: 3, head_dim: 4, dtype, block_size: 16, order, tp_rank: 0, tp_size: 1 };
         let to = KvLayout { order: KvOrder::LayerHeadKeysTransposed, ..from };

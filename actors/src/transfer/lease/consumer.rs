@@ -107,7 +107,8 @@ impl ConsumerCore {
         self.next_id += 1;
         let lease_id = ConsumerLeaseId(self.next_id);
         let block_states = vec![BlockState::Empty; spec.reserved.len()];
-        let (expires_at, renewed_at) = (now + self.limits.ttl, now);
+        let expires_at = now + self.limits.ttl;
+        let renewed_at = now;
         self.leases.insert(lease_id, LeaseState { spec, remote_id: None, block_states, inflight: 0, expires_at, renewed_at, outcome: None });
         lease_id
     }
@@ -116,7 +117,8 @@ impl ConsumerCore {
     pub(crate) fn on_accepted(&mut self, now: Duration, lease_id: ConsumerLeaseId, remote_id: ProducerLeaseId) -> Result<(), LeaseClosed> {
         let expires_at = now + self.limits.ttl;
         let lease = self.get_open_mut(lease_id)?;
-        (lease.remote_id, lease.expires_at) = (Some(remote_id), expires_at);
+        lease.remote_id = Some(remote_id);
+        lease.expires_at = expires_at;
         Ok(())
     }
 

@@ -107,7 +107,8 @@ mod tests {
                 scheduler.push(*key, index, *bytes);
                 remaining[*key] += 1;
             }
-            let (mut served_bytes, mut last) = ([0u64; 3], [None; 3]);
+            let mut served_bytes = [0u64; 3];
+            let mut last = [None; 3];
             while let Some((key, items)) = scheduler.pop_batch() {
                 for item in items {
                     prop_assert!(last[key] < Some(item));

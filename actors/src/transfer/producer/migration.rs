@@ -40,7 +40,8 @@ pub(super) async fn serve(task: &ProducerTask, attempt: Option<AttemptId>, tx: &
     };
     let running_key = attempt.and_then(|attempt| task.kv.engine.active_requests.find(task.request.lease_request.request, attempt));
     let Some(key) = prefill.as_ref().map(|prefill| prefill.cancel.key).or(running_key) else { return LeaseOutcome::Aborted };
-    let (mut next_block, max_blocks) = (task.request.first_block as usize, task.request.max_blocks as usize);
+    let mut next_block = task.request.first_block as usize;
+    let max_blocks = task.request.max_blocks as usize;
     let (sender, mut updates) = mpsc::channel(max_blocks.saturating_sub(next_block) + 2);
     let cutover = Arc::new(AtomicBool::new(false));
     let cutover_flag = attempt.map(|_| cutover.clone());
@@ -50,7 +51,8 @@ pub(super) async fn serve(task: &ProducerTask, attempt: Option<AttemptId>, tx: &
     }
     let mut heartbeat = interval(LeaseLimits::default().ttl / 4);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut done, mut cutover_at) = (false, None);
+    let mut done = false;
+    let mut cutover_at = None;
     loop {
         let messages = tokio::select! {
             biased;

@@ -113,7 +113,8 @@ async fn reserve_up_to(engine: &EngineHandle, blocks: usize) -> Option<BlockGuar
 /// Copies blocks into `reserved` and sends them in batches.
 fn copy_to_device(job: &OnboardJob, mut reader: BlockReadStream, mut reserved: BlockGuard, sender: &mpsc::Sender<OnboardedBlocks>) {
     let total = reader.num_blocks().min(reserved.slots().len());
-    let (mut copied, mut batch) = (0, Vec::with_capacity(MAX_BATCH_BLOCKS));
+    let mut copied = 0;
+    let mut batch = Vec::with_capacity(MAX_BATCH_BLOCKS);
     while copied < total {
         let slot = reserved.slots()[batch.len()];
         let next = reader.next_block().and_then(|(tier, block)| {

@@ -44,7 +44,8 @@ impl LoadedModel for ReorderedModel {
     }
 
     fn create_engine(&self) -> Box<dyn Engine> {
-        let (inner, inner_layout) = (self.inner.create_engine(), self.inner.layout().expect("the model reports its layout"));
+        let inner = self.inner.create_engine();
+        let inner_layout = self.inner.layout().expect("the model reports its layout");
         let memory = inner.memory().expect("the engine exposes its KV pool");
         let region = Region::shared("reordered", memory.region.len()).expect("memory");
         let exposed_layout = self.layout().expect("the model reports its layout");

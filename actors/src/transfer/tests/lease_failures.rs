@@ -101,7 +101,8 @@ impl<'a> TestConsumer<'a> {
             migrate_after_prefill: false,
         };
         let body = rmp_serde::to_vec(&request).expect("encoded");
-        let (node, endpoint) = (self.harness.mesh.node(), endpoints::worker_kv(0));
+        let node = self.harness.mesh.node();
+        let endpoint = endpoints::worker_kv(0);
         let context = Context::new(self.request, Duration::from_secs(20));
         let opening = self.harness.mesh.open(node, self.harness.mesh.incarnation(), &endpoint, context, body.into());
         let opened = with_timeout("a response", opening).await.map_err(|error| match error {
@@ -147,7 +148,8 @@ async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
     while recv_message(&mut old).await.is_some() {}
     assert!(start.elapsed() >= LeaseLimits::default().ttl, "expired after {:?}", start.elapsed());
     eventually("the lease closes", || lease_counts(&harness) == (0, 0)).await;
-    let (fabric, local) = (start_fabric(), Region::private(4_096).expect("memory"));
+    let fabric = start_fabric();
+    let local = Region::private(4_096).expect("memory");
     let page = Page { local: 0, remote: u64::from(blocks[0].slot.0) * consumer.memory().block_bytes, len: 64 };
     let session = fabric.connect_fastest(&accepted.memory).expect("a session");
     let batch = Batch::new(Direction::Pull, &local, accepted.memory.region, vec![page], token);

@@ -58,7 +58,8 @@ async fn drain_migrates_requests_without_recomputation() {
     let other = TestNode::join_with_model("migrate-two", simulated_model(), 1, seeds).await;
     eventually("both workers report load", || router.node.num_synced_workers() == 2).await;
     let expected = baseline_outputs(&router, 8).await;
-    let (target, source) = (&router.node.workers()[0], &other.node.workers()[0]);
+    let target = &router.node.workers()[0];
+    let source = &other.node.workers()[0];
     let before = (load(target).tokens_generated, load(source).tokens_generated);
     let streams = start_requests(&router, 8, "moved", 10).await;
     let on_source = streams.iter().filter(|(stream, _)| stream.worker == *source.id()).count();
@@ -68,7 +69,8 @@ async fn drain_migrates_requests_without_recomputation() {
     assert_eq!(outputs, expected);
     wait_until_released(&router).await;
     wait_until_released(&other).await;
-    let (target_load, source_load) = (load(target), load(source));
+    let target_load = load(target);
+    let source_load = load(source);
     assert_eq!((target_load.tokens_recomputed, source_load.tokens_recomputed), (0, 0));
     let generated = (target_load.tokens_generated - before.0, source_load.tokens_generated - before.1);
     assert_eq!(generated.0 + generated.1, u64::from(8 * OUTPUT_TOKENS), "every token was sampled once");
@@ -110,7 +112,9 @@ async fn all_choices_of_a_request_migrate() {
     eventually("both workers report load", || harness.node.num_synced_workers() == 2).await;
     let make_spec = |variant, salt: &str| {
         let mut spec = request(variant, salt);
-        (spec.choices, spec.sampling.temperature, spec.sampling.seed) = (3, 1.0, 7);
+        spec.choices = 3;
+        spec.sampling.temperature = 1.0;
+        spec.sampling.seed = 7;
         spec
     };
     let expected = join_all((0..2).map(async |variant| harness.complete(make_spec(variant, "whole")).await.expect("request succeeds"))).await;

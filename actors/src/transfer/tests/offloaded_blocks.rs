@@ -121,7 +121,8 @@ impl NodePair {
 /// Sends a request directly to a node's worker. Returns the output and the number of prefilled
 /// tokens.
 async fn generate_on_worker(harness: &TestNode, spec: &GenerateSpec, source: Option<KvSource>) -> (Vec<TokenId>, u64) {
-    let (worker, incarnation) = (harness.node.workers()[0].id.clone(), harness.mesh.incarnation());
+    let worker = harness.node.workers()[0].id.clone();
+    let incarnation = harness.mesh.incarnation();
     let request = WorkerRequest { spec: spec.clone(), worker, incarnation, source, migrate_from: None, supports_migration: false };
     let body = rmp_serde::to_vec(&request).expect("encodes");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
@@ -182,7 +183,8 @@ struct FailingFile {
 
 impl FailingFile {
     fn new(hang: bool) -> Arc<Self> {
-        let (bytes, reads_left) = (Mutex::default(), AtomicI64::new(i64::MAX));
+        let bytes = Mutex::default();
+        let reads_left = AtomicI64::new(i64::MAX);
         Arc::new(Self { bytes, reads_left, hang: Mutex::new(hang), released: Condvar::new() })
     }
 }

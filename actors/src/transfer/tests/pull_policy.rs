@@ -151,7 +151,8 @@ async fn pull_deadline_covers_connection_setup() {
     let worker = WorkerId { node: harness.mesh.node().clone(), index: 7 };
     let incarnation = harness.mesh.incarnation();
     let source = KvSource { worker, incarnation, compute: false, blocks: BLOCKS, host: 0, disk: 0, reading_ms: 0 };
-    let (spec, context) = (long_spec(8, 700, "way"), Context::new(RequestId(rand::random()), Duration::from_secs(60)));
+    let spec = long_spec(8, 700, "way");
+    let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
     let job = PullRequest {
         mesh: &harness.mesh,
         kv: &kv,

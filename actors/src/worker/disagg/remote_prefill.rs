@@ -69,7 +69,8 @@ struct PulledPrefix {
 /// Returns whether a request can use remote KV. Other requests are prefilled locally.
 pub(crate) fn is_eligible(shared: &WorkerContext, spec: &GenerateSpec, kv_blocks: u32) -> bool {
     let card = shared.model.card();
-    let (tokens, block_size) = (spec.prompt.len(), card.block_size as usize);
+    let tokens = spec.prompt.len();
+    let block_size = card.block_size as usize;
     let valid_tokens = spec.prompt.iter().all(|id| *id < card.vocab_size);
     let fits_in_pool = tokens < card.context_length as usize && tokens / block_size.max(1) + 2 < kv_blocks as usize;
     spec.choices == 1 && spec.partial_outputs.is_empty() && valid_tokens && fits_in_pool && tokens >= block_size
@@ -115,7 +116,8 @@ async fn pull_prefix(request: &RemoteKvRequest, prompt: &Arc<[TokenId]>) -> Pull
         deadline = Some(Instant::now() + timeout);
     }
     let job = PullRequest { mesh: &shared.mesh, kv, source, spec, context, first_block, max_blocks, migrating_attempt: None, choice: 0, deadline };
-    let (mut first_token, mut cutover) = (None, None);
+    let mut first_token = None;
+    let mut cutover = None;
     let (received, outcome) = pull_blocks(&job, reserved, |event| match event {
         PullEvent::Frame(frame) if first_token.is_none() => first_token = forward_first_token(request, frame),
         PullEvent::Frame(_) | PullEvent::CutoverRequested | PullEvent::Finished => {}

@@ -106,7 +106,8 @@ impl LoadMetrics {
         }
         self.last = load;
         report.send_if_modified(|published| {
-            let (rates, tiers) = (self.rates.rates(), tier_rates(&self.tiers, self.serves_offloaded));
+            let rates = self.rates.rates();
+            let tiers = tier_rates(&self.tiers, self.serves_offloaded);
             let current = LoadReport { load, admitted, rates, heartbeat_age_ms: 0, tiers, ..published.clone() };
             let significant = current.differs_significantly(published);
             // Small changes are stored for the next heartbeat without notifying subscribers.
@@ -121,7 +122,8 @@ impl LoadMetrics {
 /// Returns the offload read latencies reported to routers, or `None` without offload tiers.
 fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates> {
     let has_tiers = stats.host.max_blocks + stats.disk.max_blocks > 0;
-    let (host_ms, disk_ms) = (stats.host.block_ms, stats.disk.block_ms);
+    let host_ms = stats.host.block_ms;
+    let disk_ms = stats.disk.block_ms;
     has_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms: stats.disk_wait_ms, lends: serves_offloaded })
 }
 

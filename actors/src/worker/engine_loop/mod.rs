@@ -154,16 +154,21 @@ impl<'a> EngineLoop<'a> {
         let capabilities = engine.capabilities().clone();
         let mut serves_offloaded = false;
         if let Some(memory) = engine.memory() {
-            let (layout_digest, kv_layout, numerics_digest) = (capabilities.layout_digest, args.model.layout(), args.model.numerics_digest());
+            let layout_digest = capabilities.layout_digest;
+            let kv_layout = args.model.layout();
+            let numerics_digest = args.model.numerics_digest();
             let pool = KvPoolInfo { layout_digest, kv_layout, numerics_digest, memory, tier_reader: engine.tier_reader() };
             serves_offloaded = pool.tier_reader.is_some();
             (args.notify)(EngineLoopEvent::KvPool(Box::new(pool)));
         }
         let publisher = KvEventPublisher::new(args.worker.clone(), args.incarnation, args.epoch, args.kv_events_disabled);
         let load_metrics = LoadMetrics::new(&args.worker, serves_offloaded);
-        let (transfer_blocks, outbound) = (TransferBlocks::new(args.release_queue.clone()), OutboundMigrations::new(args.release_queue.clone()));
+        let transfer_blocks = TransferBlocks::new(args.release_queue.clone());
+        let outbound = OutboundMigrations::new(args.release_queue.clone());
         let paused_at = HashMap::new();
-        let (requests, admitted, reported_available) = (RequestTable::new(), 0, None);
+        let requests = RequestTable::new();
+        let admitted = 0;
+        let reported_available = None;
         Self { args, engine, requests, publisher, load_metrics, transfer_blocks, outbound, paused_at, admitted, reported_available }
     }
 
@@ -196,7 +201,8 @@ impl<'a> EngineLoop<'a> {
     }
 
     fn step_until_stopped(&mut self, stop: &AtomicBool) -> Result<(), String> {
-        let (mut step_end, mut step_time) = (Instant::now(), Duration::ZERO);
+        let mut step_end = Instant::now();
+        let mut step_time = Duration::ZERO;
         loop {
             if !self.drain_commands(stop) {
                 return Ok(());
@@ -310,7 +316,8 @@ impl<'a> EngineLoop<'a> {
             EngineCommand::Submit(submission) => self.submit(*submission),
             EngineCommand::Subscribe(options, reply) => {
                 let queue = self.publisher.resume(options).or_else(|| {
-                    let (device, offloaded) = (self.engine.inventory(), self.engine.tier_inventory());
+                    let device = self.engine.inventory();
+                    let offloaded = self.engine.tier_inventory();
                     self.publisher.subscribe(&device, &offloaded, options)
                 });
                 // If the subscriber has disconnected, the next batch removes its queue.
@@ -318,7 +325,8 @@ impl<'a> EngineLoop<'a> {
             }
             EngineCommand::ResyncBuckets(subscriber, request) => {
                 self.publisher.publish(self.engine.take_events());
-                let (device, offloaded) = (self.engine.inventory(), self.engine.tier_inventory());
+                let device = self.engine.inventory();
+                let offloaded = self.engine.tier_inventory();
                 self.publisher.send_buckets(subscriber, request, &device, &offloaded);
             }
             EngineCommand::PinPrefix(watch) => {

@@ -188,7 +188,10 @@ fn select_start_mode(
     outbox: &mpsc::Sender<RequestOutput>,
 ) -> Result<StartMode, RpcError> {
     let WorkerRequest { spec, source, migrate_from, .. } = request;
-    let (shared, engine, context, outbox) = (shared.clone(), engine.clone(), context.clone(), outbox.clone());
+    let shared = shared.clone();
+    let engine = engine.clone();
+    let context = context.clone();
+    let outbox = outbox.clone();
     let kv = shared.connector(&engine);
     if let Some(migration) = migrate_from {
         let kv = kv.ok_or_else(|| RpcError::new(RpcErrorKind::Draining, "this worker does not accept migrations"))?;
@@ -231,7 +234,8 @@ fn validate_request(shared: &WorkerContext, request: &WorkerRequest) -> Result<A
     }
     if request.incarnation != shared.incarnation {
         metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "worker").increment(1);
-        let (requested, current) = (request.incarnation, shared.incarnation);
+        let requested = request.incarnation;
+        let current = shared.incarnation;
         return Err(RpcError::new(
             RpcErrorKind::StaleIncarnation,
             format!("addressed to incarnation {requested}, this is {current}"),

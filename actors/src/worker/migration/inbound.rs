@@ -137,7 +137,8 @@ async fn pull_shared_prefix(request: &MigratingRequest) -> Option<()> {
 }
 
 fn kv_source(migration: &MigrationSource, blocks: usize) -> KvSource {
-    let (worker, incarnation) = (migration.worker.clone(), migration.incarnation);
+    let worker = migration.worker.clone();
+    let incarnation = migration.incarnation;
     let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
     KvSource { worker, incarnation, compute: false, blocks, host: 0, disk: 0, reading_ms: 0 }
 }
@@ -154,7 +155,9 @@ async fn pull_sequence(request: &MigratingRequest, choice: u32) -> Result<Option
     let first_block = cached.slots().len();
     let migrating_attempt = Some(migration.attempt);
     let job = PullRequest { mesh: &shared.mesh, kv, source: &source, spec, context, first_block, max_blocks, migrating_attempt, choice, deadline: None };
-    let (mut cutover, mut pending, mut finished) = (None, None::<PendingMigrationGuard>, false);
+    let mut cutover = None;
+    let mut pending = None::<PendingMigrationGuard>;
+    let mut finished = false;
     let (received, outcome) = pull_blocks(&job, reserved, |event| match event {
         PullEvent::CutoverRequested => pending = Some(PendingMigrationGuard::new(&engine.pending_migrations)),
         PullEvent::Cutover { tokens, num_computed_tokens, paused_at } => {
@@ -198,7 +201,9 @@ async fn reserve_with_retry(engine: &EngineHandle, hashes: Vec<BlockHash>, token
 async fn resume(request: MigratingRequest, sequences: Vec<MigratedSequence>) -> Result<(), RpcError> {
     let MigratingRequest { engine, spec, context, seed, key, outbox, .. } = request;
     let paused_at = sequences.iter().map(|sequence| sequence.paused_at).min();
-    let (mut choices, mut migrated_blocks, mut pending) = (Vec::new(), Vec::new(), Vec::new());
+    let mut choices = Vec::new();
+    let mut migrated_blocks = Vec::new();
+    let mut pending = Vec::new();
     for sequence in sequences {
         let num_output_tokens = u32::try_from(sequence.tokens.len().saturating_sub(spec.prompt.len())).unwrap_or(u32::MAX);
         choices.push(ChoiceInput { choice: sequence.choice, tokens: sequence.tokens.into(), num_output_tokens });

@@ -22,7 +22,8 @@ pub(crate) struct HandshakeTiming {
 
 /// Returns the median timings of full and resumed handshakes.
 pub(crate) async fn measure_handshakes(samples: u32) -> Result<(HandshakeTiming, HandshakeTiming), BoxError> {
-    let (server, listener) = (tls("server")?, TcpListener::bind("127.0.0.1:0").await?);
+    let server = tls("server")?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
     let serving = tokio::spawn(async move {
         loop {
@@ -53,9 +54,11 @@ fn tls(name: &str) -> Result<ClusterTls, BoxError> {
 }
 
 async fn median_timing(clients: impl Iterator<Item = &ClusterTls>, address: std::net::SocketAddr) -> Result<HandshakeTiming, BoxError> {
-    let (mut wall_times, mut cpu_times) = (Vec::new(), Vec::new());
+    let mut wall_times = Vec::new();
+    let mut cpu_times = Vec::new();
     for client in clients {
-        let (start, cpu) = (Instant::now(), cpu_ns(std::process::id()));
+        let start = Instant::now();
+        let cpu = cpu_ns(std::process::id());
         connect_once(client, address).await?;
         wall_times.push(start.elapsed().as_secs_f64() * 1e3);
         #[allow(clippy::cast_precision_loss)]

@@ -136,7 +136,8 @@ impl MeshClient {
         let source = NodeId::new(SOURCE)?;
         wait_for(|| mesh.snapshot().node(&source).is_some(), "source node is discovered").await?;
         let incarnation = mesh.snapshot().node(&source).ok_or("source node disappeared")?.record.incarnation;
-        let (tokens, echo) = (EndpointName::new(TOKENS_ENDPOINT)?, EndpointName::new(ECHO_ENDPOINT)?);
+        let tokens = EndpointName::new(TOKENS_ENDPOINT)?;
+        let echo = EndpointName::new(ECHO_ENDPOINT)?;
         Ok(Self { mesh, source, incarnation, tokens, echo, _data_dir: Arc::new(data_dir) })
     }
 

@@ -59,7 +59,8 @@ fn encode_frame(out: &mut BytesMut, stream: u32, kind: u8, payload: &[u8]) {
 }
 
 async fn write_loop(mut writer: impl AsyncWrite + Unpin, mut queue: mpsc::Receiver<OutgoingFrame>) -> std::io::Result<()> {
-    let (mut pending, mut out) = (Vec::with_capacity(1024), BytesMut::with_capacity(2 * WRITE_BATCH_BYTES));
+    let mut pending = Vec::with_capacity(1024);
+    let mut out = BytesMut::with_capacity(2 * WRITE_BATCH_BYTES);
     while queue.recv_many(&mut pending, 1024).await > 0 {
         for OutgoingFrame { stream, kind, payload } in pending.drain(..) {
             encode_frame(&mut out, stream, kind, &payload);
@@ -93,7 +94,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 if self.buffer.len() >= 4 + length {
                     self.buffer.advance(4);
                     let mut frame = self.buffer.split_to(length).freeze();
-                    let (stream, kind) = (frame.get_u32(), frame.get_u8());
+                    let stream = frame.get_u32();
+                    let kind = frame.get_u8();
                     return Ok(Some((stream, kind, frame)));
                 }
             }
@@ -116,7 +118,8 @@ pub(crate) async fn serve(
     let mut idle_writer = Some((writer, pending));
     let mut frames = FrameReader::new(reader);
     while let Some((stream, kind, payload)) = frames.next().await? {
-        let (queue, spec) = (queue.clone(), decode_spec(&payload));
+        let queue = queue.clone();
+        let spec = decode_spec(&payload);
         if let Some((writer, pending)) = idle_writer.take() {
             match spec {
                 Some(spec) if kind == LOOP => {
@@ -144,7 +147,8 @@ pub(crate) async fn serve(
 }
 
 async fn produce_all_streams(mut writer: impl AsyncWrite + Unpin, spec: StreamSpec) -> std::io::Result<()> {
-    let (mut out, mut payload) = (BytesMut::with_capacity(2 * WRITE_BATCH_BYTES), Vec::new());
+    let mut out = BytesMut::with_capacity(2 * WRITE_BATCH_BYTES);
+    let mut payload = Vec::new();
     for index in 0.. {
         for stream in 0..spec.streams {
             payload.clear();

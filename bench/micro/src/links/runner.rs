@@ -213,7 +213,8 @@ struct TargetResult {
 /// Returns the median of the per-round `mesh / bare` ratios, pairing runs that are adjacent in
 /// time.
 fn median_ratio(reports: &ReportsByTransport, metric: impl Fn(&Report) -> f64) -> f64 {
-    let (mesh, bare) = (reports.get("mesh"), reports.get("bare"));
+    let mesh = reports.get("mesh");
+    let bare = reports.get("bare");
     let pairs = mesh.into_iter().flatten().zip(bare.into_iter().flatten());
     median(&pairs.map(|(mesh, bare)| metric(mesh) / metric(bare)).collect::<Vec<_>>())
 }
@@ -253,7 +254,8 @@ fn check_targets(scenario: &str, reports: &ReportsByTransport) -> Vec<TargetResu
         "unary" => vec![relative_target("unary call of 64 bytes, p50 us", |report| report.p50_us, None, Some(1.3))],
         _ => {
             let median_of = |metric: fn(&Report) -> f64| median_metric(reports, "mesh", metric);
-            let (rss_mb, retained) = (median_of(|report| report.rss_bytes) / 1e6, median_of(|report| report.retained_throughput));
+            let rss_mb = median_of(|report| report.rss_bytes) / 1e6;
+            let retained = median_of(|report| report.retained_throughput);
             let gap = median_of(|report| report.longest_gap_ms);
             vec![
                 absolute_target("10,000 streams open, combined RSS in MB", rss_mb, "<= 200", rss_mb > 0.0 && rss_mb <= 200.0),

@@ -336,7 +336,8 @@ async fn measure_window(stats: &SinkStats, config: RunConfig, source_pid: u32) -
     tokio::time::sleep(config.duration).await;
     let end = StatsSnapshot::now(stats, source_pid);
     let tokens = (end.tokens - start.tokens) as f64;
-    let (source_cpu, sink_cpu) = ((end.cpu.0 - start.cpu.0) as f64, (end.cpu.1 - start.cpu.1) as f64);
+    let source_cpu = (end.cpu.0 - start.cpu.0) as f64;
+    let sink_cpu = (end.cpu.1 - start.cpu.1) as f64;
     Report {
         tokens_per_s: tokens / (end.taken_at - start.taken_at).as_secs_f64(),
         cpu_ns: (source_cpu + sink_cpu) / tokens,
@@ -372,10 +373,12 @@ pub async fn measure_calls(client: impl Client, calls: u32, source_pid: u32) -> 
     }
     times.sort_by(f64::total_cmp);
     let percentile = |percent: usize| times.get(times.len() * percent / 100).copied().unwrap_or(0.0);
-    let (start, cpu) = (Instant::now(), cpu_ns(source_pid) + cpu_ns(std::process::id()));
+    let start = Instant::now();
+    let cpu = cpu_ns(source_pid) + cpu_ns(std::process::id());
     let mut callers = tokio::task::JoinSet::new();
     for _ in 0..64 {
-        let (client, body) = (client.clone(), body.clone());
+        let client = client.clone();
+        let body = body.clone();
         callers.spawn(async move {
             for _ in 0..calls / 16 {
                 client.call(body.clone()).await?;

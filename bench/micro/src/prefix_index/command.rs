@@ -34,7 +34,8 @@ impl ReplayCommand {
             None => Ok(default),
             Some(position) => options.get(position + 1).and_then(|arg| arg.parse().ok()).ok_or(format!("{name} must be a number")),
         };
-        let (threads, rate) = (option("--threads", 1.0)? as usize, option("--rate", 1e7)?);
+        let threads = option("--threads", 1.0)? as usize;
+        let rate = option("--rate", 1e7)?;
         let file = File::open(path).map_err(|error| format!("{path}: {error}"))?;
         let log = OperationLog::read(&mut BufReader::new(file)).map_err(|error| format!("{path}: {error}"))?;
         Ok(Self { mode: mode.clone(), log, threads: threads.max(1), rate })
@@ -54,8 +55,10 @@ impl ReplayCommand {
             mode @ ("closed" | "apply") => {
                 let result = replay::run_closed_loop(&mut make_index(), log, mode == "closed");
                 let rate = result.blocks as f64 / result.elapsed.as_secs_f64();
-                let (elapsed, enqueue_seconds) = (result.elapsed.as_secs_f64(), result.enqueue_time.as_secs_f64());
-                let (blocks, cpu) = (result.blocks, result.cpu.as_secs_f64());
+                let elapsed = result.elapsed.as_secs_f64();
+                let enqueue_seconds = result.enqueue_time.as_secs_f64();
+                let blocks = result.blocks;
+                let cpu = result.cpu.as_secs_f64();
                 let cpu_ns_per_block = cpu * 1e9 / blocks.max(1) as f64;
                 format!(
                     "{{\"block_ops\":{blocks},\"seconds\":{elapsed:.4},\"handed_over\":{enqueue_seconds:.4},\"rate\":{rate:.0},\
@@ -64,7 +67,8 @@ impl ReplayCommand {
             }
             "paced" => {
                 let result = replay::run_paced(&mut make_index(), log, self.rate);
-                let (lag, drain) = (result.lag.as_secs_f64() * 1e3, result.drain.as_secs_f64() * 1e3);
+                let lag = result.lag.as_secs_f64() * 1e3;
+                let drain = result.drain.as_secs_f64() * 1e3;
                 format!("{{{},\"behind_ms\":{lag:.3},\"drain_ms\":{drain:.3}}}", format_latencies(&result.lookups))
             }
             "rest" => {

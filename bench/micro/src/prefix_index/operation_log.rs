@@ -125,10 +125,14 @@ impl OperationLog {
         if read_u64()? != MAGIC {
             return Err(invalid());
         }
-        let (workers, ops, blocks) = (to_u32(read_u64()?)?, read_u64()? as usize, read_u64()? as usize);
+        let workers = to_u32(read_u64()?)?;
+        let ops = read_u64()? as usize;
+        let blocks = read_u64()? as usize;
         let mut log = Self { workers, ops: Vec::with_capacity(ops), blocks: Vec::with_capacity(blocks) };
         for _ in 0..ops {
-            let (kind, worker, parent) = (read_u64()?, to_u32(read_u64()?)?, read_u64()?);
+            let kind = read_u64()?;
+            let worker = to_u32(read_u64()?)?;
+            let parent = read_u64()?;
             let range = read_u64()? as usize..read_u64()? as usize;
             log.ops.push(match kind {
                 0 => Op::Find { chain: range },

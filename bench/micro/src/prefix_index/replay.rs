@@ -101,7 +101,8 @@ pub struct PacedResult {
 pub fn run_paced<S: IndexUnderTest>(index: &mut S, log: &OperationLog, rate: f64) -> PacedResult {
     let operations = prepare_ops(index, log);
     let mut lookups = Vec::with_capacity(operations.len());
-    let (mut done, mut lag) = (0usize, Duration::ZERO);
+    let mut done = 0usize;
+    let mut lag = Duration::ZERO;
     let start = Instant::now();
     for operation in operations {
         let due = Duration::from_secs_f64(done as f64 / rate);
@@ -222,7 +223,9 @@ pub fn check<S: IndexUnderTest>(index: &mut S, log: &OperationLog, samples: usiz
     let mut oracle = Oracle::new(log.workers);
     let total_lookups = log.ops.iter().filter(|op| matches!(op, Op::Find { .. })).count();
     let stride = (total_lookups / samples.max(1)).max(1);
-    let (mut lookups, mut checked, mut mismatches) = (0, 0, 0);
+    let mut lookups = 0;
+    let mut checked = 0;
+    let mut mismatches = 0;
     for op in &log.ops {
         if let Op::Find { chain } = op {
             lookups += 1;

@@ -59,10 +59,12 @@ impl StarlingIndex {
             index.add_worker(worker_id.clone(), INCARNATION).expect("worker count within the index limit");
         }
         let worker_ids = Arc::new(worker_ids);
-        let (mut writers, mut handles) = (Vec::new(), Vec::new());
+        let mut writers = Vec::new();
+        let mut handles = Vec::new();
         for _ in 0..threads {
             let (sender, receiver) = channel();
-            let (index, worker_ids) = (index.clone(), worker_ids.clone());
+            let index = index.clone();
+            let worker_ids = worker_ids.clone();
             writers.push(sender);
             handles.push(std::thread::spawn(move || run_writer(&index, &worker_ids, &receiver)));
         }

@@ -68,7 +68,8 @@ fn row(case: &'static str, policy: &'static str, workers: usize, mut times: Vec<
 fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
     let shard = RouterFixture::dynamo_workload(PolicyName::Starling, workers)?;
     let mut policy = PolicyConfig::named(policy).build().map_err(|error| error.to_string())?;
-    let (mut scratch, hits) = (ScoringBuffers::default(), shard.hits_by_slot());
+    let mut scratch = ScoringBuffers::default();
+    let hits = shard.hits_by_slot();
     let eligible: Vec<usize> = (0..workers).collect();
     let request = shard.request(0);
     // With few workers, a single call is too short to time, so time batches.
@@ -105,7 +106,9 @@ fn measure_decision(policy: PolicyName, workers: usize, samples: usize) -> Resul
 /// Returns the latencies of the lookup alone and of the lookup plus decision.
 fn measure_end_to_end(policy: PolicyName, workers: usize, distribution: CacheDistribution, samples: usize) -> Result<(Vec<u64>, Vec<u64>), String> {
     let (mut shard, index) = RouterFixture::with_index(policy, workers, distribution)?;
-    let (mut overlaps, mut lookups, mut times) = (Vec::new(), Vec::new(), Vec::with_capacity(samples));
+    let mut overlaps = Vec::new();
+    let mut lookups = Vec::new();
+    let mut times = Vec::with_capacity(samples);
     for sample in 0..samples {
         let start = Instant::now();
         index.overlaps(shard.prompt(), &mut overlaps);

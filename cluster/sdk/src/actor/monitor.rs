@@ -134,7 +134,8 @@ pub(crate) async fn wait_for_exit(mesh: &Mesh, node: &NodeId, incarnation: Incar
 
 impl MonitorState {
     fn new(mesh: &Mesh, node: NodeId, incarnation: Incarnation, name: String) -> Self {
-        let (snapshots, pending) = (mesh.watch(), VecDeque::new());
+        let snapshots = mesh.watch();
+        let pending = VecDeque::new();
         Self { mesh: mesh.clone(), node, incarnation, name, snapshots, last_status: None, subscription: None, pending, done: false }
     }
 

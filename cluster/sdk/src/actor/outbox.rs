@@ -195,7 +195,8 @@ impl Outbox {
         let mut state = self.lock();
         let dropped = state.queue.len() as u64;
         state.queue.clear();
-        (state.bytes, state.flushing) = (0, false);
+        state.bytes = 0;
+        state.flushing = false;
         state.rejection = rejection.map(|error| (Instant::now() + REJECTION_TTL, error));
         drop(state);
         if dropped > 0 {
@@ -301,7 +302,8 @@ impl FlushTask {
 /// Returns the handler that forwards a stream of one-way messages to the actor's mailbox.
 pub(crate) fn receive_handler<A: Actor>(mailbox: Mailbox<A>, status: Arc<watch::Sender<ActorStatus>>) -> Arc<HandlerFn> {
     Arc::new(move |request: AdmittedRequest| {
-        let (mailbox, status) = (mailbox.clone(), status.subscribe());
+        let mailbox = mailbox.clone();
+        let status = status.subscribe();
         async move {
             let Some((tx, mut rx)) = request.acceptor.accept(Bytes::new()) else { return };
             let peer = request.peer;

@@ -70,12 +70,14 @@ pub(crate) async fn spawn_named<A: Actor>(
     params: SpawnParams,
     constructor: ActorConstructor<A>,
 ) -> Result<ActorHandle<A>, SpawnError> {
-    let (registry, endpoint) = (SdkRegistry::from_mesh(mesh), actor_endpoint(name)?);
+    let registry = SdkRegistry::from_mesh(mesh);
+    let endpoint = actor_endpoint(name)?;
     let drain = DrainState::from_mesh(mesh);
     drain.ensure_not_draining()?;
     let supervisor = registry.supervisor(mesh).await?;
     let SpawnParams { restart, id: spawn_id, owner } = params;
-    let (linked, status) = (owner.is_some(), Arc::new(watch::Sender::new(ActorStatus::default())));
+    let linked = owner.is_some();
+    let status = Arc::new(watch::Sender::new(ActorStatus::default()));
     let mailbox = Mailbox::<A>::new();
     if let Some(owner) = &owner {
         mailbox.handle().stats().set_owner(&owner.to_string());
@@ -90,7 +92,8 @@ pub(crate) async fn spawn_named<A: Actor>(
     let constructor: ActorConstructor<A> = Arc::new(move || {
         constructor().inspect_err(|error| *error_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.clone()))
     });
-    let (node, actor_name): (NodeId, Arc<str>) = (mesh.node().clone(), name.into());
+    let node: NodeId = mesh.node().clone();
+    let actor_name: Arc<str> = name.into();
     // Publish the start only once the mailbox is open, so that a monitor can call immediately.
     let status_tx = status.clone();
     let on_ready = move || {

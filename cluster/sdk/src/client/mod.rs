@@ -270,7 +270,8 @@ where
     {
         let context = self.build_context();
         let deadline = Instant::now().checked_add(context.time_left);
-        let (mut tried, mut last_error) = (Vec::new(), None);
+        let mut tried = Vec::new();
+        let mut last_error = None;
         for attempt in 0..self.max_attempts {
             let instance = match self.select_instance(&tried) {
                 Ok(instance) => instance,

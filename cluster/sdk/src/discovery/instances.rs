@@ -81,7 +81,8 @@ pub(crate) fn for_endpoint(snapshot: &Snapshot, endpoint: &EndpointName) -> Vec<
     let find_instance = |view: &starling_cluster::discovery::NodeView| {
         let index = view.record.instances.binary_search_by(|instance| instance.endpoint.cmp(endpoint)).ok()?;
         let instance = &view.record.instances[index];
-        let (node, incarnation) = (view.record.node.clone(), view.record.incarnation);
+        let node = view.record.node.clone();
+        let incarnation = view.record.incarnation;
         Some(InstanceView {
             id: InstanceId { endpoint: endpoint.clone(), node, incarnation },
             kind: instance.kind,
@@ -111,7 +112,8 @@ pub enum InstanceEvent {
 /// would be more than `max_events`.
 pub(crate) fn diff(old: &[InstanceView], new: &[InstanceView], max_events: usize) -> Vec<InstanceEvent> {
     let mut events = Vec::new();
-    let (mut left, mut right) = (old.iter().peekable(), new.iter().peekable());
+    let mut left = old.iter().peekable();
+    let mut right = new.iter().peekable();
     loop {
         let order = match (left.peek(), right.peek()) {
             (None, None) => break,

@@ -55,7 +55,9 @@ struct WatchState {
 
 impl InstanceWatch {
     pub(crate) fn new(mesh: &Mesh, filter: impl Fn(&InstanceView) -> bool + Send + Sync + 'static) -> Self {
-        let (snapshots, filter, pending) = (mesh.watch(), Box::new(filter), VecDeque::new());
+        let snapshots = mesh.watch();
+        let filter = Box::new(filter);
+        let pending = VecDeque::new();
         let state = WatchState { mesh: mesh.clone(), snapshots, filter, reported: None, pending };
         let events = futures::stream::unfold(state, |mut state| async move {
             let event = state.next().await?;

@@ -102,7 +102,8 @@ mod tests {
     #[tokio::test]
     async fn rejects_when_full_and_drains_when_closed() {
         let limiter = ConcurrencyLimiter::new(2);
-        let (first, second) = (limiter.try_acquire().unwrap(), limiter.try_acquire().unwrap());
+        let first = limiter.try_acquire().unwrap();
+        let second = limiter.try_acquire().unwrap();
         assert_eq!(limiter.try_acquire().unwrap_err().kind, RpcErrorKind::Overloaded);
         drop(first);
         let third = limiter.try_acquire().unwrap();

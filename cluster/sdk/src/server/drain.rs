@@ -84,7 +84,8 @@ impl DrainState {
             self.outgoing.wait_idle().await;
         };
         if tokio::time::timeout(timeout, idle).await.is_err() {
-            let (requests, messages) = (self.limiter.in_flight(), self.outgoing.in_flight());
+            let requests = self.limiter.in_flight();
+            let messages = self.outgoing.in_flight();
             tracing::warn!(requests, messages, ?timeout, "drain timed out with SDK requests or messages in flight");
         }
     }

@@ -60,7 +60,8 @@ impl ServedEndpoint {
     /// Returns the instance's ID, for use with [`crate::Client::direct`].
     #[must_use]
     pub fn id(&self) -> InstanceId {
-        let (node, incarnation) = (self.mesh.node().clone(), self.mesh.incarnation());
+        let node = self.mesh.node().clone();
+        let incarnation = self.mesh.incarnation();
         InstanceId { endpoint: self.name.clone(), node, incarnation }
     }
 

@@ -46,7 +46,8 @@ async fn remote_lookup_works_until_the_node_dies() {
     let counter = cluster.a().spawn("counter", Restart::Transient, || Counter { sum: 0 }).await.unwrap();
     let remote = cluster.b().actor_on::<Counter>(cluster.a().node(), "counter").unwrap();
     assert_eq!(remote.call(&3).await.unwrap(), 3);
-    let (mut local_monitor, mut remote_monitor) = (counter.monitor(), remote.monitor());
+    let mut local_monitor = counter.monitor();
+    let mut remote_monitor = remote.monitor();
     for monitor in [&mut local_monitor, &mut remote_monitor] {
         assert_eq!(with_timeout("started", monitor.next()).await, Some(ActorEvent::Started));
     }

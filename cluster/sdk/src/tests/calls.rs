@@ -297,9 +297,11 @@ impl ractor::Actor for Doubler {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
     let cluster = TestCluster::new(2).await;
-    let (mut served, mut starts) = (Vec::new(), Vec::new());
+    let mut served = Vec::new();
+    let mut starts = Vec::new();
     for mesh in &cluster.nodes {
-        let (handle, started) = (Handle::new(), Arc::new(AtomicUsize::new(0)));
+        let handle = Handle::new();
+        let started = Arc::new(AtomicUsize::new(0));
         let counter = started.clone();
         let make = move || (Doubler, counter.clone());
         mesh.supervisor().add(child("plain", "plain", Restart::Permanent, &handle, make)).await.unwrap();

@@ -38,7 +38,8 @@ async fn context_and_deadline_propagate_across_three_hops() {
     let last = cluster.b().spawn_on::<LastHop>(cluster.c().node(), "last", &()).await.unwrap();
     let handler_calls = calls.clone();
     let middle = endpoint::<(), u32>(cluster.b(), "middle").serve_stream(move |()| {
-        let (last, handler_calls) = (last.clone(), handler_calls.clone());
+        let last = last.clone();
+        let handler_calls = handler_calls.clone();
         async move {
             record_call(&handler_calls);
             Ok(emit(move |out| async move {
@@ -54,7 +55,8 @@ async fn context_and_deadline_propagate_across_three_hops() {
     wait_for_instances(&client, 1).await;
     let handler_calls = calls.clone();
     let first = endpoint::<(), u32>(cluster.a(), "first").serve(move |()| {
-        let (client, handler_calls) = (client.clone(), handler_calls.clone());
+        let client = client.clone();
+        let handler_calls = handler_calls.clone();
         async move {
             record_call(&handler_calls);
             Ok(client.stream(&()).await?.collect_all().await?[0])

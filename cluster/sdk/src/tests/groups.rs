@@ -22,7 +22,8 @@ async fn wait_for_group_size(group: &Group<String, String>, count: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn broadcast_reaches_all_current_members() {
     let cluster = TestCluster::new(2).await;
-    let ((_a, _member_a), (_b, member_b)) = (serve_member(cluster.a()), serve_member(cluster.b()));
+    let (_a, _member_a) = serve_member(cluster.a());
+    let (_b, member_b) = serve_member(cluster.b());
     let group = cluster.a().group::<String, String>("echoes").unwrap();
     wait_for_group_size(&group, 2).await;
     let replies: Vec<_> = group.broadcast(&"hi".to_owned()).await.into_iter().map(|(_, reply)| reply.unwrap()).collect();
@@ -83,7 +84,8 @@ impl Actor for EchoActor {
 async fn actor_membership_survives_restarts() {
     let cluster = TestCluster::new(2).await;
     let group = cluster.a().group::<String, String>("echoes").unwrap();
-    let (mut guards, mut actors) = (Vec::new(), Vec::new());
+    let mut guards = Vec::new();
+    let mut actors = Vec::new();
     for (mesh, name) in [(cluster.a(), "one"), (cluster.b(), "two"), (cluster.b(), "three")] {
         let actor = mesh.spawn(name, Restart::Permanent, move || EchoActor(name.to_owned())).await.unwrap();
         guards.push(group.join_actor(&actor).unwrap());

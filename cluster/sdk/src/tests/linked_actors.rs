@@ -28,7 +28,8 @@ fn sdk_actor_paths(mesh: &Mesh) -> Vec<String> {
 async fn spawns_remote_actor_from_factory() {
     let cluster = TestCluster::new(2).await;
     register(cluster.b());
-    let (a, b) = (cluster.a(), cluster.b());
+    let a = cluster.a();
+    let b = cluster.b();
     let counter = a.spawn_on::<Counter>(b.node(), "counter", &CounterArgs { start: 40 }).await.unwrap();
     let mut monitor = counter.monitor();
     assert_eq!(with_timeout("started", monitor.next()).await, Some(ActorEvent::Started));
@@ -138,7 +139,8 @@ impl Actor for Parent {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn linked_actor_stops_when_its_owner_exits() {
     let cluster = TestCluster::new(2).await;
-    let (a, b) = (cluster.a(), cluster.b());
+    let a = cluster.a();
+    let b = cluster.b();
     register(b);
     register(a);
     let mesh = a.clone();

@@ -11,7 +11,8 @@ type InjectedError = Arc<Mutex<Option<RpcErrorKind>>>;
 
 /// Serves an endpoint that returns the node's name, or the injected error if one is set.
 fn serve_node_name(mesh: &Mesh, zone: &str) -> (ServedEndpoint, InjectedError) {
-    let (injected, node) = (InjectedError::default(), mesh.node().to_string());
+    let injected = InjectedError::default();
+    let node = mesh.node().to_string();
     let error_slot = injected.clone();
     let node_name = endpoint::<(), String>(mesh, "who").label("zone", zone);
     let served = node_name.serve(move |()| {
@@ -25,7 +26,8 @@ fn serve_node_name(mesh: &Mesh, zone: &str) -> (ServedEndpoint, InjectedError) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pickers_select_expected_instances() {
     let cluster = TestCluster::new(2).await;
-    let ((_a, _), (b, _)) = (serve_node_name(cluster.a(), "north"), serve_node_name(cluster.b(), "south"));
+    let (_a, _) = serve_node_name(cluster.a(), "north");
+    let (b, _) = serve_node_name(cluster.b(), "south");
     let node_name = endpoint::<(), String>(cluster.a(), "who");
     let client = node_name.client();
     wait_for_instances(&client, 2).await;
@@ -54,7 +56,8 @@ async fn pickers_select_expected_instances() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_retryable_errors_fail_over() {
     let cluster = TestCluster::new(2).await;
-    let ((_a, _), (b, injected)) = (serve_node_name(cluster.a(), "north"), serve_node_name(cluster.b(), "south"));
+    let (_a, _) = serve_node_name(cluster.a(), "north");
+    let (b, injected) = serve_node_name(cluster.b(), "south");
     let client = endpoint::<(), String>(cluster.a(), "who").client();
     wait_for_instances(&client, 2).await;
     for kind in [RpcErrorKind::Overloaded, RpcErrorKind::Draining, RpcErrorKind::Unavailable] {
@@ -98,7 +101,8 @@ async fn stale_or_unknown_node_fails_before_sending() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_stop_when_budget_is_exhausted() {
     let cluster = TestCluster::new(2).await;
-    let ((_a, injected_a), (_b, injected_b)) = (serve_node_name(cluster.a(), "north"), serve_node_name(cluster.b(), "south"));
+    let (_a, injected_a) = serve_node_name(cluster.a(), "north");
+    let (_b, injected_b) = serve_node_name(cluster.b(), "south");
     let node_name = endpoint::<(), String>(cluster.a(), "who");
     wait_for_instances(&node_name.client(), 2).await;
     for error_slot in [&injected_a, &injected_b] {

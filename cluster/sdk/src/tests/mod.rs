@@ -37,7 +37,8 @@ struct TestCluster {
 impl TestCluster {
     async fn new(count: usize) -> Self {
         let serial_guard = SERIAL_LOCK.lock().await;
-        let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+        let key = ClusterKey::generate();
+        let dir = tempfile::tempdir().unwrap();
         let mut cluster = Self { nodes: Vec::new(), key, dir, _serial_guard: serial_guard };
         for name in ["a", "b", "c"].into_iter().take(count) {
             let mesh = cluster.join(name).await;

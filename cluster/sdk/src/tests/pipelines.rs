@@ -150,10 +150,13 @@ impl Operator for RetryForever {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operator_can_retry_and_preserves_backpressure() {
     let cluster = TestCluster::new(1).await;
-    let (attempts, produced) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (attempt_counter, total_produced) = (attempts.clone(), produced.clone());
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let produced = Arc::new(AtomicUsize::new(0));
+    let attempt_counter = attempts.clone();
+    let total_produced = produced.clone();
     let endless = service_fn(move |from: u32| {
-        let (overloaded, produced) = (attempt_counter.fetch_add(1, Ordering::SeqCst) < 3, produced.clone());
+        let overloaded = attempt_counter.fetch_add(1, Ordering::SeqCst) < 3;
+        let produced = produced.clone();
         async move {
             if overloaded {
                 return Err(RpcError::new(RpcErrorKind::Overloaded, "not yet"));

@@ -10,15 +10,22 @@ use starling_cluster::discovery::Lifecycle;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
     let cluster = TestCluster::new(3).await;
-    let (release, entered) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let release = Arc::new(Notify::new());
+    let entered = Arc::new(Notify::new());
     let mut served = Vec::new();
     for mesh in &cluster.nodes[..2] {
-        let (release, entered, node) = (release.clone(), entered.clone(), mesh.node().to_string());
-        let (local_mesh, inner) = (mesh.clone(), node.clone());
+        let release = release.clone();
+        let entered = entered.clone();
+        let node = mesh.node().to_string();
+        let local_mesh = mesh.clone();
+        let inner = node.clone();
         let inner = endpoint::<(), String>(mesh, "inner").serve(move |()| std::future::ready(Ok(inner.clone())));
         served.push(inner.unwrap());
         let hold = endpoint::<bool, String>(mesh, "hold").serve(move |hold: bool| {
-            let (release, entered, node, local_mesh) = (release.clone(), entered.clone(), node.clone(), local_mesh.clone());
+            let release = release.clone();
+            let entered = entered.clone();
+            let node = node.clone();
+            let local_mesh = local_mesh.clone();
             async move {
                 if hold {
                     entered.notify_one();
@@ -34,7 +41,8 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
     }
     let client = endpoint::<bool, String>(cluster.c(), "hold").client();
     wait_for_instances(&client, 2).await;
-    let (b, id) = (cluster.b().clone(), served_id(cluster.b(), "hold"));
+    let b = cluster.b().clone();
+    let id = served_id(cluster.b(), "hold");
     let direct = client.clone().direct(&id);
     let results = tokio::join!(direct.unary(&true), async {
         with_timeout("a request runs", entered.notified()).await;

@@ -28,8 +28,10 @@ impl Actor for SlowActor {
 }
 
 async fn spawn(cluster: &TestCluster, permits: usize) -> (RemoteActor<SlowActor>, Arc<Mutex<Vec<u32>>>, Arc<Semaphore>) {
-    let (received, permits) = (Arc::<Mutex<Vec<u32>>>::default(), Arc::new(Semaphore::new(permits)));
-    let (actor_received, actor_permits) = (received.clone(), permits.clone());
+    let received = Arc::<Mutex<Vec<u32>>>::default();
+    let permits = Arc::new(Semaphore::new(permits));
+    let actor_received = received.clone();
+    let actor_permits = permits.clone();
     let make = move || SlowActor { received: actor_received.clone(), permits: actor_permits.clone() };
     cluster.b().spawn("slow", Restart::Permanent, make).await.unwrap();
     (cluster.a().actor_on(cluster.b().node(), "slow").unwrap(), received, permits)

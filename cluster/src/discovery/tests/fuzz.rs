@@ -67,7 +67,8 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
 fn corpus() -> Vec<Vec<u8>> {
     let full = record(name(3), 1, 9, 4);
     let newer = record(name(3), 1, 12, 2);
-    let (incarnation, address_hash) = (Incarnation(1), address_hash(full.address));
+    let incarnation = Incarnation(1);
+    let address_hash = address_hash(full.address);
     let entry = |index, version| DigestEntry { node: name(index), stamp: VersionStamp { incarnation, address_hash, version, is_full: true } };
     let query = RecordQuery { node: NodeId::new("me").expect("name"), incarnation: Incarnation(1), base_version: 0 };
     let changes = vec![InstanceChange::Lifecycle(endpoint_hash(&endpoint(1)), Lifecycle::Draining)];
@@ -100,7 +101,9 @@ fn fuzz_discovery_messages() {
     let seconds = std::env::var_os("STARLING_FUZZ_SECONDS").and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
     let seed = crate::transport::wire::fuzz::initial_seed();
-    let (mut rng, corpus, mut rounds) = (StdRng::seed_from_u64(seed), corpus(), 0_u64);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let corpus = corpus();
+    let mut rounds = 0_u64;
     let mut machine = new_machine();
     while Instant::now() < end {
         rounds += 1;

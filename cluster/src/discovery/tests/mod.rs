@@ -95,14 +95,17 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         data_dir: &config.data_dir,
     })
     .await?;
-    let (ops, registry, membership, view) =
-        (OpRegistry::default(), ActorRegistry::default(), MembershipHandle::default(), view_watch());
+    let ops = OpRegistry::default();
+    let registry = ActorRegistry::default();
+    let membership = MembershipHandle::default();
+    let view = view_watch();
     let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default()).await.unwrap();
     let directory = DirectoryHandle::new(initial_record(&node, incarnation, address));
     let sessions = SessionsHandle::new(node.clone(), incarnation, ops.clone(), directory.watch());
     root.add(sessions_child(&sessions, hex(b"cookie"), dial())).await.unwrap();
     root.add(control_child(&sessions)).await.unwrap();
-    let (caller, directory_membership) = (sessions.caller(), membership.clone());
+    let caller = sessions.caller();
+    let directory_membership = membership.clone();
     let args = DirectoryArgs { view: view.subscribe(), membership: directory_membership, caller, ops: ops.clone() };
     root.add(directory_child(&directory, args)).await.unwrap();
     let args = MembershipArgs {
@@ -125,7 +128,8 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
 }
 
 fn initial_record(node: &NodeId, incarnation: Incarnation, address: SocketAddr) -> NodeRecord {
-    let (roles, software) = (vec!["worker".into()], "test".into());
+    let roles = vec!["worker".into()];
+    let software = "test".into();
     NodeRecord { roles, software, ..NodeRecord::new(node.clone(), incarnation, address) }
 }
 
@@ -160,8 +164,8 @@ fn accept(listener: TcpListener, sessions: SessionsHandle, tasks: &mut JoinSet<(
 fn forward(inner: SocketAddr, tasks: &mut JoinSet<()>) -> SocketAddr {
     let (listener, socket) = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
     let outer = listener.local_addr().unwrap();
-    let (listener, socket) =
-        (TcpListener::from_std(listener).unwrap(), tokio::net::UdpSocket::from_std(socket).unwrap());
+    let listener = TcpListener::from_std(listener).unwrap();
+    let socket = tokio::net::UdpSocket::from_std(socket).unwrap();
     tasks.spawn(async move {
         let mut buffer = [0; 2000];
         while let Ok((length, _)) = socket.recv_from(&mut buffer).await {
@@ -271,7 +275,8 @@ async fn dead_node_record_is_removed_permanently() {
     wait_for_convergence(&[&a, &b, &dead]).await;
     assert_eq!(a.directory.down_for(&dead.node), None);
     dead.root.stop_all().await.unwrap();
-    let (node, incarnation) = (dead.node.clone(), dead.incarnation);
+    let node = dead.node.clone();
+    let incarnation = dead.incarnation;
     drop(dead);
     // A node that joins after the failure must not list the dead node either.
     let late = start(config("vd", &[&b], &dir)).await.unwrap();
@@ -311,7 +316,8 @@ async fn killed_node_rejoins_on_new_port_with_next_incarnation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incarnation_increases_after_data_directory_loss() {
-    let (dir, empty_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let empty_dir = tempfile::tempdir().unwrap();
     let a = start(config("la", &[], &dir)).await.unwrap();
     for expected in 1..4 {
         let b = start(config("lb", &[&a], &dir)).await.unwrap();
@@ -327,7 +333,8 @@ async fn incarnation_increases_after_data_directory_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_name_is_rejected_without_affecting_owner() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let a = start(config("na", &[], &dir)).await.unwrap();
     let b = start(config("nb", &[&a], &dir)).await.unwrap();
     wait_for_convergence(&[&a, &b]).await;

@@ -29,7 +29,9 @@ fn summary_and_delta_sizes_are_bounded() {
     local.update(|record| record.instances[3].lifecycle = Lifecycle::Draining).expect("legal");
     let (updated, delta) = local.get_with_delta();
     let diff_bytes = rmp_serde::to_vec(&RecordPatch::full(&updated, before.version)).expect("encodes").len();
-    let (node, incarnation, version) = (name(499), Incarnation(u64::MAX), updated.version);
+    let node = name(499);
+    let incarnation = Incarnation(u64::MAX);
+    let version = updated.version;
     let broadcast = RecordBroadcast { node, incarnation, addr_hash: u32::MAX, version, delta, sender: None };
     let broadcast = rmp_serde::to_vec(&broadcast).expect("encodes").len();
     println!("20 instances: full {full_bytes} B, summary {summary_bytes} B, one-instance diff {diff_bytes} B, broadcast {broadcast} B");
@@ -58,13 +60,16 @@ fn measure_join(workers: usize, instances: usize) {
             net.seed_record(index, other);
         }
     }
-    (net.messages, net.bytes, net.largest) = (0, 0, 0);
+    net.messages = 0;
+    net.bytes = 0;
+    net.largest = 0;
     net.join(workers);
     let summary_latency = net.run_until(Duration::from_secs(60), "summaries", |net| {
         let store = net.machines[workers].store();
         (0..workers).all(|index| store.record(&name(index)).is_some())
     });
-    let (messages, bytes) = (net.messages, net.bytes);
+    let messages = net.messages;
+    let bytes = net.bytes;
     println!("{workers} x {instances}: summaries after {summary_latency:?}: {messages} messages, {bytes} B");
     let details_latency = net.run_until(Duration::from_secs(60), "full records", SimNetwork::is_converged);
     let busiest = net.response_bytes.values().max().copied().unwrap_or_default();
@@ -106,7 +111,9 @@ fn update_cost_at_10_000_nodes() {
     let start = Instant::now();
     for version in 2..1_002 {
         let delta = Some(RecordDelta { base_version: 1, changes: changes.clone() });
-        let (node, incarnation, address_hash) = (name(77), Incarnation(1), address_hash(all[&name(77)].address));
+        let node = name(77);
+        let incarnation = Incarnation(1);
+        let address_hash = address_hash(all[&name(77)].address);
         let broadcast = RecordBroadcast { node, incarnation, addr_hash: address_hash, version, delta, sender: None };
         assert_eq!(store.on_broadcast(&broadcast), BroadcastOutcome::Applied);
     }

@@ -325,7 +325,8 @@ proptest! {
         steps in proptest::collection::vec((mutation(), 0..5u8), 1..120),
     ) {
         let local = LocalRecord::new(record(name(3), 1, 1, 2));
-        let (mut relay, mut downstream) = (new_store(&[(3, 1)]), new_store(&[(3, 1)]));
+        let mut relay = new_store(&[(3, 1)]);
+        let mut downstream = new_store(&[(3, 1)]);
         for (mutation, delivery) in &steps {
             apply_mutation(&local, mutation);
             let (latest, delta) = local.get_with_delta();
@@ -415,7 +416,8 @@ impl SimNetwork {
 
     /// Gives node `index` the record of `other`, bypassing the network.
     pub(super) fn seed_record(&mut self, index: usize, other: usize) {
-        let (record, now) = (self.local_records[other].get(), self.now);
+        let record = self.local_records[other].get();
+        let now = self.now;
         let entry = DigestEntry {
             node: name(other),
             stamp: VersionStamp {
@@ -573,7 +575,8 @@ fn converges_despite_loss_and_reordering() {
                 _ => Mutation::Label(0, round as u8),
             };
             apply_mutation(&local, &mutation);
-            let (now, (record, delta)) = (net.now, local.get_with_delta());
+            let now = net.now;
+            let (record, delta) = local.get_with_delta();
             net.machines[index].set_local_record(record, delta, now);
             net.apply_effects(index);
         }
@@ -624,7 +627,8 @@ fn pull_load_is_spread_across_relays() {
     net.response_bytes.clear();
     let local = net.local_records[0].clone();
     apply_mutation(&local, &Mutation::Add(9));
-    let (now, (record, _)) = (net.now, local.get_with_delta());
+    let now = net.now;
+    let (record, _) = local.get_with_delta();
     net.gossip = false;
     net.machines[0].set_local_record(record.clone(), None, now);
     net.apply_effects(0);

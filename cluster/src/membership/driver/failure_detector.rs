@@ -223,7 +223,8 @@ impl SwimDriver {
         let healthy_for = self.healthy_duration(key);
         let receiving = self.local_health.last_packet_excluding(key).is_some_and(|at| at + ISOLATION_TIMEOUT > self.now);
         let suspicion_timeout = tuning::settings(self.size_class).suspicion_timeout;
-        let (now, lagging) = (self.now, self.is_lagging());
+        let now = self.now;
+        let lagging = self.is_lagging();
         let Some(check) = self.detector.checks.get_mut(&key) else { return };
         if check.tcp_result == Some(TcpProbeResult::Refused) && now >= check.started_at + PROBE_TIMEOUT {
             // The refusal proves that this node is connected. Firewalls also refuse connections, so
@@ -243,7 +244,8 @@ impl SwimDriver {
             }
         }
         if now >= check.tcp_ping_deadline && !check.tcp_ping_sent && !lagging {
-            (check.tcp_ping_sent, check.tcp_ping_deadline) = (true, now + TCP_PROBE_TIMEOUT);
+            check.tcp_ping_sent = true;
+            check.tcp_ping_deadline = now + TCP_PROBE_TIMEOUT;
             self.effects.extend(to_peer(&check.id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Ping)));
         }
         let tcp_failed = check.tcp_result == Some(TcpProbeResult::NoResponse) || (check.tcp_ping_sent && now >= check.tcp_ping_deadline);
@@ -253,7 +255,9 @@ impl SwimDriver {
         }
         if let Some(check) = self.detector.checks.get_mut(&key).filter(|check| check.next_ping <= now) {
             check.next_ping = now + PING_INTERVAL;
-            let (id, swim_incarnation, suspected) = (check.id.clone(), check.swim_incarnation, check.suspected);
+            let id = check.id.clone();
+            let swim_incarnation = check.swim_incarnation;
+            let suspected = check.suspected;
             self.ping(&id, 0, suspected.then(|| Member::new(id.clone(), swim_incarnation, State::Suspect)));
         }
     }
@@ -382,7 +386,9 @@ impl SwimDriver {
         if !probe.finish() {
             return;
         }
-        let (id, seq, started_at) = (probe.id.clone(), probe.seq, probe.started_at);
+        let id = probe.id.clone();
+        let seq = probe.seq;
+        let started_at = probe.started_at;
         let Some(entry) = self.index.get(id.key()).filter(|entry| entry.matches(&id) && entry.is_active()) else { return };
         self.local_health.probe_failed();
         self.begin_check(id.clone(), started_at);

@@ -172,7 +172,8 @@ impl SwimDriver {
     }
 
     fn try_defer_down_report(&mut self, sender: u64, update: &Member<Identity>) -> bool {
-        let (id, key) = (update.id(), update.id().key());
+        let id = update.id();
+        let key = update.id().key();
         if update.state() != State::Down || key == sender || !self.index.is_active(id) {
             return false;
         }

@@ -254,7 +254,8 @@ impl SwimDriver {
     pub fn announce_version(&mut self, version: u64, delta: Option<RecordDelta>) {
         let local = self.foca.identity();
         let Some(node) = local.node.clone() else { return };
-        let (incarnation, addr_hash) = (local.incarnation, address_hash(local.address()));
+        let incarnation = local.incarnation;
+        let addr_hash = address_hash(local.address());
         let broadcast = RecordBroadcast { node, incarnation, addr_hash, version, delta, sender: None };
         match rmp_serde::to_vec(&broadcast) {
             Ok(bytes) => Self::log_foca_error("record broadcast", self.foca.add_broadcast(&bytes).map(|_added| ())),
@@ -396,7 +397,8 @@ impl SwimDriver {
 fn member_view(member: &Member<Identity>) -> Option<(NodeId, MemberView)> {
     let id = member.id();
     let node = id.node.clone()?;
-    let (incarnation, address) = (id.incarnation, id.address());
+    let incarnation = id.incarnation;
+    let address = id.address();
     let suspect = member.state() == State::Suspect;
     Some((node.clone(), MemberView { node, incarnation, address, suspect }))
 }

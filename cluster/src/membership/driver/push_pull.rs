@@ -114,7 +114,9 @@ impl SwimDriver {
         let pushed = self.defer_down_reports(sender, request.pushed);
         self.apply_updates(pushed, Rebroadcast::IfFew);
         let local = self.local_member();
-        let (mut included, mut deferred, mut planned) = (Vec::new(), Vec::new(), 0);
+        let mut included = Vec::new();
+        let mut deferred = Vec::new();
+        let mut planned = 0;
         for (index, digest, remote_size) in request.digests {
             let (local_digest, size) = self.index.bucket_digest(usize::from(index), &local);
             if local_digest == digest {

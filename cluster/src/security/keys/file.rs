@@ -213,7 +213,8 @@ mod tests {
     #[test]
     fn persist_preserves_symlink() {
         let dir = tempfile::tempdir().unwrap();
-        let (real_path, link) = (dir.path().join("real.key"), dir.path().join("cluster.key"));
+        let real_path = dir.path().join("real.key");
+        let link = dir.path().join("cluster.key");
         ClusterKey::generate().store(&real_path).unwrap();
         std::os::unix::fs::symlink(&real_path, &link).unwrap();
         let ring = KeyRing::load(&link).unwrap().add(ClusterKey::generate()).unwrap();

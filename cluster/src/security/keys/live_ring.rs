@@ -137,7 +137,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.key");
         let keys = LiveKeyRing::from(KeyRing::load_or_create(&path).unwrap());
-        let (first, old) = (keys.ring(), keys.ring().primary().id());
+        let first = keys.ring();
+        let old = keys.ring().primary().id();
         let new = ClusterKey::generate();
         let changed = keys.update(|ring| ring.add(new.clone())).unwrap();
         assert!(changed.persisted.is_ok() && changed.before.version() == 0 && changed.after.version() == 1);

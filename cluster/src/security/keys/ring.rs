@@ -260,7 +260,8 @@ mod tests {
 
     #[test]
     fn rotation_adds_promotes_and_removes() {
-        let (old, new) = (key(1), key(2));
+        let old = key(1);
+        let new = key(2);
         let ring = KeyRing::from(&old);
         assert_eq!((ring.version(), ring.ids()), (0, vec![old.id()]));
         assert_eq!(ring.promote(new.id()).unwrap_err(), KeyRingError::Unknown(new.id()));
@@ -289,7 +290,8 @@ mod tests {
     #[test]
     fn concurrent_updates_are_totally_ordered() {
         let ring = KeyRing::from(key(1));
-        let (a, b) = (ring.add(key(2)).unwrap(), ring.add(key(3)).unwrap());
+        let a = ring.add(key(2)).unwrap();
+        let b = ring.add(key(3)).unwrap();
         assert_ne!(a.supersedes(&b), b.supersedes(&a));
         assert!(!a.supersedes(&a.clone()));
     }
@@ -310,7 +312,8 @@ mod tests {
 
     #[test]
     fn malformed_text_is_rejected() {
-        let (a, b) = ("ab".repeat(32), "cd".repeat(32));
+        let a = "ab".repeat(32);
+        let b = "cd".repeat(32);
         for bad in [
             String::new(),
             a.clone(),

@@ -39,7 +39,8 @@ impl AsyncRead for BufferedSocket {
         if this.start == this.end {
             let mut read_buf = ReadBuf::new(&mut this.buffer);
             ready!(Pin::new(&mut this.stream).poll_read(cx, &mut read_buf))?;
-            (this.start, this.end) = (0, read_buf.filled().len());
+            this.start = 0;
+            this.end = read_buf.filled().len();
         }
         let len = (this.end - this.start).min(out.remaining());
         out.put_slice(&this.buffer[this.start..this.start + len]);

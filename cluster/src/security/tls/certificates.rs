@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn certificate_does_not_leak_node_name() {
-        let (key, other) = (ClusterKey::from_bytes([1; 32]), ClusterKey::from_bytes([2; 32]));
+        let key = ClusterKey::from_bytes([1; 32]);
+        let other = ClusterKey::from_bytes([2; 32]);
         let provider = rustls::crypto::aws_lc_rs::default_provider();
         let node = NodeId::new("worker-with-a-name").unwrap();
         let leaf = CertificateAuthority::from_key(&key).unwrap().issue_leaf(&node, &provider).unwrap();

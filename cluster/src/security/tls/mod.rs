@@ -157,7 +157,8 @@ impl ClusterTls {
             return Ok(cached);
         }
         let _guard = self.0.rebuild_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (cached, ring) = (self.0.configs.load_full(), self.0.keys.ring());
+        let cached = self.0.configs.load_full();
+        let ring = self.0.keys.ring();
         if Arc::ptr_eq(&cached.ring, &ring) {
             return Ok(cached);
         }
@@ -187,7 +188,8 @@ impl ClusterTls {
 
     /// Resolves once the peer's key is removed from the ring. Does not borrow the connection.
     pub fn wait_for_revocation(&self, connection: &Connection) -> impl Future<Output = ()> + Send + 'static {
-        let (key, keys) = (self.peer_key_id(connection), self.0.keys.clone());
+        let key = self.peer_key_id(connection);
+        let keys = self.0.keys.clone();
         async move {
             if let Some(key) = key {
                 keys.wait_for_removal(key).await;

@@ -38,8 +38,10 @@ async fn handshake(
 #[tokio::test]
 async fn shared_key_authenticates_both_nodes() {
     let key = ClusterKey::generate();
-    let (a, b) = (name("a._-odd"), name("b"));
-    let (server, client) = (ClusterTls::new(&key, &a).unwrap(), ClusterTls::new(&key, &b).unwrap());
+    let a = name("a._-odd");
+    let b = name("b");
+    let server = ClusterTls::new(&key, &a).unwrap();
+    let client = ClusterTls::new(&key, &b).unwrap();
     for expected in [Some(&a), None] {
         let (accepted, connected) = handshake(&server, &client, expected).await;
         let (accepted, alpn) = accepted.unwrap();
@@ -64,12 +66,15 @@ async fn wrong_key_or_node_fails_on_both_sides() {
 
 #[tokio::test]
 async fn handshake_requires_overlapping_rings() {
-    let (old, new, outsider) = (ClusterKey::generate(), ClusterKey::generate(), ClusterKey::generate());
+    let old = ClusterKey::generate();
+    let new = ClusterKey::generate();
+    let outsider = ClusterKey::generate();
     let only_old = KeyRing::from(&old);
     let added = only_old.add(new.clone()).unwrap();
     let promoted = added.promote(new.id()).unwrap();
     let only_new = promoted.remove(old.id()).unwrap();
-    let (a, b) = (name("a"), name("b"));
+    let a = name("a");
+    let b = name("b");
     for (one, other, expected_keys) in [
         (&only_old, &added, [&old, &old]),
         (&only_old, &promoted, [&old, &old]),
@@ -78,16 +83,19 @@ async fn handshake_requires_overlapping_rings() {
         (&KeyRing::from(&new), &promoted, [&new, &new]),
     ] {
         for (server, client, keys) in [(one, other, expected_keys), (other, one, [expected_keys[1], expected_keys[0]])] {
-            let (server, client) = (ClusterTls::new(server, &a).unwrap(), ClusterTls::new(client, &b).unwrap());
+            let server = ClusterTls::new(server, &a).unwrap();
+            let client = ClusterTls::new(client, &b).unwrap();
             let (accepted, connected) = handshake(&server, &client, Some(&a)).await;
-            let (accepted, connected) = (accepted.unwrap().0, connected.unwrap());
+            let accepted = accepted.unwrap().0;
+            let connected = connected.unwrap();
             assert_eq!(client.peer_key_id(&connected), Some(keys[0].id()), "key presented by the server");
             assert_eq!(server.peer_key_id(&accepted), Some(keys[1].id()), "key presented by the client");
             assert!(server.is_node(&accepted, &b) && client.is_node(&connected, &a));
         }
     }
     for (server, client) in [(&only_new, &only_old), (&only_old, &only_new), (&promoted, &KeyRing::from(outsider))] {
-        let (server, client) = (ClusterTls::new(server, &a).unwrap(), ClusterTls::new(client, &b).unwrap());
+        let server = ClusterTls::new(server, &a).unwrap();
+        let client = ClusterTls::new(client, &b).unwrap();
         let (accepted, connected) = handshake(&server, &client, None).await;
         assert!(accepted.is_err());
         let error = connected.unwrap_err();
@@ -97,12 +105,17 @@ async fn handshake_requires_overlapping_rings() {
 
 #[tokio::test]
 async fn promotion_affects_new_handshakes_and_removal_signals_revocation() {
-    let (old, new) = (ClusterKey::generate(), ClusterKey::generate());
-    let (server_keys, client_keys) = (LiveKeyRing::from(&old), LiveKeyRing::from(&old));
-    let (a, b) = (name("a"), name("b"));
-    let (server, client) = (ClusterTls::new(&server_keys, &a).unwrap(), ClusterTls::new(&client_keys, &b).unwrap());
+    let old = ClusterKey::generate();
+    let new = ClusterKey::generate();
+    let server_keys = LiveKeyRing::from(&old);
+    let client_keys = LiveKeyRing::from(&old);
+    let a = name("a");
+    let b = name("b");
+    let server = ClusterTls::new(&server_keys, &a).unwrap();
+    let client = ClusterTls::new(&client_keys, &b).unwrap();
     let (accepted, connected) = handshake(&server, &client, None).await;
-    let (mut early_accepted, mut early_connected) = (accepted.unwrap().0, connected.unwrap());
+    let mut early_accepted = accepted.unwrap().0;
+    let mut early_connected = connected.unwrap();
     let mut removed = Box::pin(server.wait_for_revocation(&early_accepted));
     for keys in [&server_keys, &client_keys] {
         keys.update(|ring| ring.add(new.clone())).unwrap();
@@ -156,11 +169,14 @@ fn is_resumed(connection: &Connection) -> bool {
 #[tokio::test]
 async fn resumed_session_preserves_peer_identities() {
     let key = ClusterKey::generate();
-    let (a, b) = (name("a"), name("b"));
-    let (server, client) = (ClusterTls::new(&key, &a).unwrap(), ClusterTls::new(&key, &b).unwrap());
+    let a = name("a");
+    let b = name("b");
+    let server = ClusterTls::new(&key, &a).unwrap();
+    let client = ClusterTls::new(&key, &b).unwrap();
     for round in 0..4 {
         let (accepted, connected) = handshake(&server, &client, Some(&a)).await;
-        let (accepted, connected) = (accepted.unwrap().0, connected.unwrap());
+        let accepted = accepted.unwrap().0;
+        let connected = connected.unwrap();
         assert_eq!((is_resumed(&accepted), is_resumed(&connected)), (round > 0, round > 0), "{round}");
         assert!(server.is_node(&accepted, &b) && !server.is_node(&accepted, &a));
         assert!(client.is_node(&connected, &a) && !client.is_node(&connected, &b));
@@ -175,8 +191,10 @@ async fn resumed_session_preserves_peer_identities() {
 
 #[tokio::test]
 async fn sessions_do_not_resume_across_config_rebuild() {
-    let (old, new) = (ClusterKey::generate(), ClusterKey::generate());
-    let (a, b) = (name("a"), name("b"));
+    let old = ClusterKey::generate();
+    let new = ClusterKey::generate();
+    let a = name("a");
+    let b = name("b");
     let client = ClusterTls::new(&old, &b).unwrap();
     handshake(&ClusterTls::new(&old, &a).unwrap(), &client, Some(&a)).await.1.unwrap();
     // A new server with the same name and key requires a full handshake.

@@ -97,13 +97,17 @@ impl Actor for Link {
                 myself.send_message(LinkMsg::TaskExited(exit)).ok();
             }
         };
-        let (on_exit, reading) = (exit_reporter(mux.clone(), myself.clone()), io::read_loop(mux.clone(), reader, decoder));
+        let on_exit = exit_reporter(mux.clone(), myself.clone());
+        let reading = io::read_loop(mux.clone(), reader, decoder);
         tasks.spawn(signal.monitor(async move { on_exit(reading.await) }));
-        let (on_exit, writing) = (exit_reporter(mux.clone(), myself.clone()), io::write_loop(mux.clone(), writer));
+        let on_exit = exit_reporter(mux.clone(), myself.clone());
+        let writing = io::write_loop(mux.clone(), writer);
         tasks.spawn(signal.monitor(async move { on_exit(writing.await) }));
-        let (on_exit, keepalive) = (exit_reporter(mux.clone(), myself.clone()), io::keepalive_loop(mux.clone(), timeouts));
+        let on_exit = exit_reporter(mux.clone(), myself.clone());
+        let keepalive = io::keepalive_loop(mux.clone(), timeouts);
         tasks.spawn(signal.monitor(async move { on_exit(keepalive.await) }));
-        let (on_exit, revocation) = (exit_reporter(mux.clone(), myself), close_on_key_removal(mux, key_removed));
+        let on_exit = exit_reporter(mux.clone(), myself);
+        let revocation = close_on_key_removal(mux, key_removed);
         tasks.spawn(signal.monitor(async move { on_exit(revocation.await) }));
         Ok(State { guard, tasks })
     }

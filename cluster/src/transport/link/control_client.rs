@@ -87,13 +87,16 @@ impl ControlClient {
         let (reader, writer) = tokio::io::split(connection);
         let mut tasks = JoinSet::new();
         let exit_handler = |mux: Arc<Mux>| move |exit: LinkExit| mux.terminate(&exit);
-        let (on_exit, reading) = (exit_handler(mux.clone()), io::read_loop(mux.clone(), reader, decoder));
+        let on_exit = exit_handler(mux.clone());
+        let reading = io::read_loop(mux.clone(), reader, decoder);
         tasks.spawn(async move { on_exit(reading.await) });
-        let (on_exit, writing) = (exit_handler(mux.clone()), io::write_loop(mux.clone(), writer));
+        let on_exit = exit_handler(mux.clone());
+        let writing = io::write_loop(mux.clone(), writer);
         tasks.spawn(async move { on_exit(writing.await) });
         // Disable the idle timeout: the link stays open until the client is dropped.
         let timeouts = LinkTimeouts { idle_timeout: Duration::from_secs(u64::from(u32::MAX)), ..LinkTimeouts::default() };
-        let (on_exit, keepalive) = (exit_handler(mux.clone()), io::keepalive_loop(mux.clone(), timeouts));
+        let on_exit = exit_handler(mux.clone());
+        let keepalive = io::keepalive_loop(mux.clone(), timeouts);
         tasks.spawn(async move { on_exit(keepalive.await) });
         Self { mux, control, _tasks: tasks }
     }

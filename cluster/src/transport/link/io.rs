@@ -75,7 +75,8 @@ fn io_error_exit(operation: &str, error: &std::io::Error) -> LinkExit {
 
 /// Writes queued frames until `Goodbye` is sent or the connection fails.
 pub(super) async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>) -> LinkExit {
-    let (mut batch, mut batcher) = (WriteBatch::default(), WriteBatcher::new(std::time::Instant::now()));
+    let mut batch = WriteBatch::default();
+    let mut batcher = WriteBatcher::new(std::time::Instant::now());
     loop {
         let mut waited = false;
         poll_fn(|cx| {
@@ -138,7 +139,8 @@ pub(super) async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> Lin
     let idle_timeout = if mux.is_dialer { timeouts.idle_timeout } else { timeouts.idle_timeout.saturating_mul(2) };
     let mut ticks = interval(timeouts.ping_interval.min(timeouts.idle_timeout).max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut first_ping_at, mut closing_since): (Option<Instant>, Option<Instant>) = (None, None);
+    let mut first_ping_at: Option<Instant> = None;
+    let mut closing_since: Option<Instant> = None;
     for sequence in 0.. {
         ticks.tick().await;
         if mux.is_poisoned() {

@@ -73,7 +73,8 @@ impl LinkLayer {
     /// [`Self::listen`].
     pub(crate) async fn start(root: &SupervisorHandle, layer_args: LinkLayerArgs) -> Result<Self, SupervisorError> {
         let parent = root.child_supervisor("links", RestartPolicy::default()).await?;
-        let (registry, handle) = (LinkRegistry::default(), Handle::new());
+        let registry = LinkRegistry::default();
+        let handle = Handle::new();
         let LinkLayerArgs { hello, tls, timeouts, endpoints, handlers, snapshots, on_reachability, sessions } = layer_args;
         let dispatcher = ConnectionDispatcher {
             tls: tls.clone(),

@@ -137,7 +137,8 @@ impl Mux {
             let error = StreamError::TooLarge { len: body.len(), limit: self.max_payload };
             return Err(OpenError::Stream(error));
         }
-        let (deadline, timeout) = (header.context.deadline(), header.context.open_timeout());
+        let deadline = header.context.deadline();
+        let timeout = header.context.open_timeout();
         match tokio::time::timeout(timeout, self.send_open(header, body, deadline)).await {
             Ok(result) => result,
             Err(_) => Err(OpenError::Stream(StreamError::Deadline)),
@@ -443,7 +444,9 @@ impl Mux {
             self.reject(stream, self.endpoints.not_found(&header.endpoint));
             return Ok(());
         };
-        let (mux, context, deadline) = (self.clone(), header.context.clone(), header.context.deadline());
+        let mux = self.clone();
+        let context = header.context.clone();
+        let deadline = header.context.deadline();
         let acceptor = Acceptor::new(move |decision| mux.complete_open(stream, &context, deadline, decision));
         let incoming = IncomingStream { peer: self.peer.clone(), context: header.context, body, acceptor };
         // If the spawn fails, dropping the acceptor rejects the stream.

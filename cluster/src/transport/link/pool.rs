@@ -184,7 +184,9 @@ impl State {
             return;
         };
         let hello = Hello { target: Some((node.clone(), incarnation)), ..self.args.hello.clone() };
-        let (tls, dial_timeout, myself) = (self.args.tls.clone(), self.args.timeouts.dial_timeout, myself.clone());
+        let tls = self.args.tls.clone();
+        let dial_timeout = self.args.timeouts.dial_timeout;
+        let myself = myself.clone();
         let mut snapshots = self.args.snapshots.clone();
         self.tasks.spawn(FailureSignal::new(&myself).monitor(async move {
             let connect = async {

@@ -35,7 +35,8 @@ pub(super) fn create_stream(
     deadline: Option<Instant>,
 ) -> (StreamTx, StreamRx, SharedStreamState) {
     // Each side allocates stream IDs in steps of two.
-    let (queue, credits) = (ReceiveQueue::staggered(stream / 2), SendCredits::new(context, mux.window));
+    let queue = ReceiveQueue::staggered(stream / 2);
+    let credits = SendCredits::new(context, mux.window);
     let open_guard = OpenGuard::new(context);
     let sink = Arc::new(LinkSink { mux: mux.clone(), stream });
     let feedback = Arc::new(LinkFeedback { mux: mux.clone(), stream });

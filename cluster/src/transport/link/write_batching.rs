@@ -37,7 +37,9 @@ impl WriteBatcher {
             let frames_per_ms = self.frames as f64 / (elapsed.as_secs_f64() * 1e3);
             #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // non-negative; saturation is fine
             let batch_size = (frames_per_ms / UNBATCHED_FRAMES_PER_MS).powi(3).round() as usize;
-            (self.window_start, self.frames, self.batch_size) = (now, 0, batch_size.max(1));
+            self.window_start = now;
+            self.frames = 0;
+            self.batch_size = batch_size.max(1);
         }
     }
 

@@ -212,7 +212,8 @@ impl WriteQueue {
     /// pending `Goodbye` once both buffers are empty.
     pub(super) fn fill_batch(&self, batch: &mut WriteBatch) {
         let mut state = self.lock();
-        (state.waker, state.wake_threshold) = (None, 0);
+        state.waker = None;
+        state.wake_threshold = 0;
         batch.frames = std::mem::take(&mut state.frames);
         let State { control, data, spares, goodbye, .. } = &mut *state;
         if control.drain_into(batch, spares) {
@@ -243,7 +244,8 @@ impl WriteQueue {
                 state.spares.push(bytes);
             }
         }
-        (batch.bytes, batch.control_bytes) = (0, 0);
+        batch.bytes = 0;
+        batch.control_bytes = 0;
         reserved_bytes
     }
 
@@ -354,7 +356,8 @@ mod tests {
 
     /// Drains the queue and decodes each batch.
     fn drain_batches(queue: &WriteQueue) -> Vec<Vec<Frame>> {
-        let (mut batch, mut written) = (WriteBatch::default(), Vec::new());
+        let mut batch = WriteBatch::default();
+        let mut written = Vec::new();
         while queue.poll_ready(&Context::from_waker(Waker::noop())).is_ready() && !batch.is_final {
             queue.fill_batch(&mut batch);
             let mut decoder = Decoder::default();

@@ -74,9 +74,12 @@ impl ReceiverFeedback for LocalFeedback {
 }
 
 fn stream_pair(context: &Context, deadline: Option<Instant>) -> ((StreamTx, StreamRx), (StreamTx, StreamRx)) {
-    let (client_guard, server_guard) = (OpenGuard::new(context), OpenGuard::new(context));
-    let (client_credits, server_credits) = (SendCredits::new(context, FlowWindow::LOCAL), SendCredits::new(context, FlowWindow::LOCAL));
-    let (to_server, to_client) = (ReceiveQueue::new(), ReceiveQueue::new());
+    let client_guard = OpenGuard::new(context);
+    let server_guard = OpenGuard::new(context);
+    let client_credits = SendCredits::new(context, FlowWindow::LOCAL);
+    let server_credits = SendCredits::new(context, FlowWindow::LOCAL);
+    let to_server = ReceiveQueue::new();
+    let to_client = ReceiveQueue::new();
     let client = (
         StreamTx::new(Arc::new(LocalSink(to_server.clone())), client_credits.clone(), deadline, client_guard.clone()),
         StreamRx::new(to_client.clone(), Arc::new(LocalFeedback(server_credits.clone())), deadline, client_guard)
@@ -100,7 +103,8 @@ pub(crate) async fn open(
         return Err(StreamError::Rejected(endpoints.not_found(endpoint)));
     };
     let (sender, receiver) = oneshot::channel();
-    let (stream_context, deadline) = (context.clone(), context.deadline());
+    let stream_context = context.clone();
+    let deadline = context.deadline();
     let acceptor = Acceptor::new(move |decision| match decision {
         Ok(reply) => {
             let ((tx, rx), server) = stream_pair(&stream_context, deadline);

@@ -163,7 +163,8 @@ impl ReceiveQueue {
     pub(crate) fn close_receiver(&self) -> bool {
         let mut state = self.lock();
         let finished = std::mem::replace(&mut state.closed, true);
-        let (dropped, end) = (state.drop_frames(), state.end.take());
+        let dropped = state.drop_frames();
+        let end = state.end.take();
         drop(state);
         drop((dropped, end));
         finished

@@ -67,7 +67,9 @@ impl StreamRx {
         deadline: Option<Instant>,
         open_guard: Arc<OpenGuard>,
     ) -> Self {
-        let (inactivity_timeout, waiting_since, timer) = (None, None, None);
+        let inactivity_timeout = None;
+        let waiting_since = None;
+        let timer = None;
         Self {
             queue,
             feedback,
@@ -165,7 +167,8 @@ impl StreamRx {
     fn poll_timer(&mut self, expires_at: Instant, cx: &mut task::Context<'_>) -> Poll<()> {
         let timer = self.timer.get_or_insert_with(|| LazyTimer { sleep: Box::pin(sleep_until(expires_at)), waker: None });
         let same_waker = timer.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
-        let (armed_for, fired) = (timer.sleep.deadline(), timer.sleep.is_elapsed());
+        let armed_for = timer.sleep.deadline();
+        let fired = timer.sleep.is_elapsed();
         if fired && armed_for >= expires_at {
             return Poll::Ready(());
         }

@@ -24,7 +24,8 @@ pub(crate) struct SendCredits {
 
 impl SendCredits {
     pub(crate) fn new(context: &Context, window: FlowWindow) -> Arc<Self> {
-        let (available, gauge) = (Semaphore::new(window.size() as usize), CreditGauge::new(context));
+        let available = Semaphore::new(window.size() as usize);
+        let gauge = CreditGauge::new(context);
         Arc::new(Self { available, window, stop_reason: OnceLock::new(), stopped: Notify::new(), gauge })
     }
 

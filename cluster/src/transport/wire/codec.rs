@@ -175,7 +175,8 @@ impl Decoder {
         }
         self.buffer.advance(4);
         let mut rest = self.buffer.split_to(length);
-        let (kind, stream) = (rest.get_u8(), rest.get_u32());
+        let kind = rest.get_u8();
+        let stream = rest.get_u32();
         parse(kind, stream, rest).map(Some)
     }
 }

@@ -59,7 +59,8 @@ pub(crate) fn run_seeds(name: &'static str, runs: u32, mut test: impl FnMut(&mut
     if let Some(seed) = env_u64("STARLING_FUZZ_SEED") {
         return run(seed);
     }
-    let (start, duration) = (Instant::now(), Duration::from_secs(env_u64("STARLING_FUZZ_SECONDS").unwrap_or(0)));
+    let start = Instant::now();
+    let duration = Duration::from_secs(env_u64("STARLING_FUZZ_SECONDS").unwrap_or(0));
     let mut seeds = FuzzRng(initial_seed());
     let mut done = 0u64;
     while done < u64::from(runs) || start.elapsed() < duration {

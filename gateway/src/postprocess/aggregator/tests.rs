@@ -156,7 +156,8 @@ proptest! {
         format in 0..ToolFormat::NAMES.len(),
         (starts_in_reasoning, single_call, stopped, stops) in any::<(bool, bool, bool, bool)>(),
     ) {
-        let (format, reasoning) = (ToolFormat::NAMES[format].1, ReasoningFormat::Qwen3);
+        let format = ToolFormat::NAMES[format].1;
+        let reasoning = ReasoningFormat::Qwen3;
         let config = Arc::new(PostprocessConfig {
             parser_config: MessageParserConfig {
                 reasoning: Some(ReasoningConfig { format: reasoning, starts_in_reasoning }),

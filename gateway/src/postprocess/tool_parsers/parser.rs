@@ -58,7 +58,8 @@ impl ToolCallSink<'_> {
             arguments: String::new(),
         });
         self.calls.count += 1;
-        (self.calls.in_call, self.calls.needs_arguments) = (true, true);
+        self.calls.in_call = true;
+        self.calls.needs_arguments = true;
     }
 
     pub(super) fn push_arguments(&mut self, text: &str) {

@@ -110,9 +110,14 @@ impl PatternFamily {
     /// Matches `\s+(?!\S)` without backtracking: all whitespace but the last character, or all of
     /// it at the end of the text. The Llama 3 family first matches up to the last newline.
     fn match_whitespace(self, text: &str, offset: usize) -> Option<usize> {
-        let (mut count, mut last, mut line_end, mut end) = (0, offset, None, offset);
+        let mut count = 0;
+        let mut last = offset;
+        let mut line_end = None;
+        let mut end = offset;
         for c in text[offset..].chars().take_while(|c| c.is_whitespace()) {
-            (count, last, end) = (count + 1, end, end + c.len_utf8());
+            count = count + 1;
+            last = end;
+            end = end + c.len_utf8();
             if matches!(c, '\r' | '\n') {
                 line_end = Some(end);
             }

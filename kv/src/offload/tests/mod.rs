@@ -195,7 +195,8 @@ fn torn_index_and_corrupt_blocks_are_misses() {
     let store = open(&settings);
     offload_chain(&store, 0, 4);
     store.close(TIMEOUT);
-    let (index, blocks) = (dir.path().join("index"), dir.path().join("blocks"));
+    let index = dir.path().join("index");
+    let blocks = dir.path().join("blocks");
     // Tear the last index record, which belongs to block 0.
     let bytes = fs::read(&index).expect("index");
     fs::write(&index, &bytes[..bytes.len() - 10]).expect("torn");

@@ -73,7 +73,8 @@ fn scramble(lanes: Accumulators) -> Accumulators {
     let scramble_half = |lanes: __m256i, key: __m256i| {
         let mixed = _mm256_xor_si256(_mm256_xor_si256(lanes, _mm256_srli_epi64::<47>(lanes)), key);
         let prime = _mm256_set1_epi64x(PRIME32_1 as i64);
-        let (low, high) = (_mm256_mul_epu32(mixed, prime), _mm256_mul_epu32(_mm256_srli_epi64::<32>(mixed), prime));
+        let low = _mm256_mul_epu32(mixed, prime);
+        let high = _mm256_mul_epu32(_mm256_srli_epi64::<32>(mixed), prime);
         _mm256_add_epi64(low, _mm256_slli_epi64::<32>(high))
     };
     Accumulators(scramble_half(lanes.0, keys.0), scramble_half(lanes.1, keys.1))

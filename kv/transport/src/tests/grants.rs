@@ -26,7 +26,8 @@ proptest! {
         let now = Instant::now();
         let granted_ranges = ranges.iter().map(|(start, len)| *start..start + len).collect();
         let expires = now + Duration::from_secs(1);
-        let (direction, region) = (Direction::Pull, RegionId(0));
+        let direction = Direction::Pull;
+        let region = RegionId(0);
         grants.issue(Grant { token: token(1), direction, region, ranges: granted_ranges, expires }).expect("issued");
         let is_granted = |offset: u64| ranges.iter().any(|(start, len)| (*start..start + len).contains(&offset));
         let expected = page.1 > 0 && (page.0..page.0 + u64::from(page.1)).all(is_granted);
@@ -55,7 +56,8 @@ proptest! {
 
 #[test]
 fn grant_expires_renews_and_is_removed_after_last_use() {
-    let (grants, now) = (Arc::new(GrantTable::new()), Instant::now());
+    let grants = Arc::new(GrantTable::new());
+    let now = Instant::now();
     let expiry = now + Duration::from_millis(10);
     let ranges = std::iter::once(0..100).collect();
     let grant = Grant { token: token(1), direction: Direction::Pull, region: RegionId(0), ranges, expires: expiry };

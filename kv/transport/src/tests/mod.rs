@@ -96,7 +96,8 @@ fn check_round_trip(case: TransportCase) {
     let mut local_data = vec![0; REGION_BYTES];
     fixture.local.read(0, &mut local_data).expect("in bounds");
     assert!(pages.iter().all(|page| {
-        let (local_offset, remote_offset) = (page.local as usize, page.remote as usize);
+        let local_offset = page.local as usize;
+        let remote_offset = page.remote as usize;
         local_data[local_offset..local_offset + PAGE_BYTES] == remote_data[remote_offset..remote_offset + PAGE_BYTES]
     }));
     assert!(fixture.session.bandwidth().is_some_and(|bytes| bytes > 1e6));
@@ -371,7 +372,8 @@ fn ucx_over_tcp_round_trips() {
 }
 
 fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
-    let (client, server) = (fabric(31), fabric(32));
+    let client = fabric(31);
+    let server = fabric(32);
     let remote = Region::private(REGION_BYTES).expect("memory");
     remote.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
     let id = server.register(&remote).expect("registered");
@@ -397,7 +399,8 @@ fn mem_round_trips_and_detects_peer_shutdown() {
     let push_pages: Vec<Page> = pages.iter().map(|page| Page { remote: page.local, ..*page }).collect();
     let batch = Batch::new(Direction::Push, &local, descriptor.region, push_pages, token(2));
     assert!(session.submit(batch.with_checksums(expected)).wait().is_ok());
-    let (mut a, mut b) = (vec![0; REGION_BYTES], vec![0; REGION_BYTES]);
+    let mut a = vec![0; REGION_BYTES];
+    let mut b = vec![0; REGION_BYTES];
     assert!(local.read(0, &mut a).is_some() && remote.read(0, &mut b).is_some());
     assert!(a == b);
     let rejected = session.submit(Batch::new(Direction::Push, &local, descriptor.region, pages.clone(), token(1))).wait();
@@ -439,7 +442,8 @@ fn shm_is_offered_only_for_shared_regions() {
 
 #[test]
 fn selects_shm_locally_and_tcp_across_machines() {
-    let (fabric, peer) = (fabric(41), Peer::start(TransportCase { kind: TransportKind::Shm, ucx_transports: None, one_sided: false }));
+    let fabric = fabric(41);
+    let peer = Peer::start(TransportCase { kind: TransportKind::Shm, ucx_transports: None, one_sided: false });
     let local_session = fabric.connect_fastest(&peer.descriptor).expect("a session");
     assert_eq!(local_session.kind(), TransportKind::Shm);
     assert!(local_session.bandwidth().is_some(), "the probe must record a bandwidth");

@@ -30,7 +30,8 @@ pub(super) const MAX_MESSAGE_BYTES: u32 = 16 << 10;
 
 /// Static one-byte headers. Sequence numbers wrap at 256, four times the in-flight limit.
 static SEQUENCE_HEADERS: [u8; 256] = {
-    let (mut numbers, mut index) = ([0; 256], 0);
+    let mut numbers = [0; 256];
+    let mut index = 0;
     while index < 256 {
         numbers[index] = index as u8;
         index += 1;
@@ -61,7 +62,8 @@ pub(super) struct Fragmenter {
 
 impl Fragmenter {
     pub(super) fn next_fragment(&mut self, pages: PageList<'_>) -> Option<Fragment> {
-        let (page, page_offset) = (self.page, self.page_offset);
+        let page = self.page;
+        let page_offset = self.page_offset;
         let (offset, bytes) = *pages.get(page)?;
         let len = (bytes - page_offset).min(MAX_MESSAGE_BYTES);
         let first_last = (page_offset == 0, page_offset + len == bytes);
@@ -169,7 +171,8 @@ impl ReceiveState {
             .region()
             .ptr_at(fragment.offset, u64::from(fragment.len))
             .ok_or(TransferError::OutOfBounds { page: fragment.page })?;
-        let (verify, is_whole_page) = (self.verifier.is_enabled(), fragment.first_last == (true, true));
+        let verify = self.verifier.is_enabled();
+        let is_whole_page = fragment.first_last == (true, true);
         if verify && !is_whole_page {
             self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
         }

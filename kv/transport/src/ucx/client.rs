@@ -89,7 +89,8 @@ impl UcxClient {
 
     fn connect(&self, progress: &TransferProgress) -> Result<UcxConnection, TransferError> {
         let socket = sockets::connect_tcp(self.control, progress)?;
-        let (worker, receiver) = (Worker::new(&self.backend.context).map_err(local_error)?, Rc::<MessageReceiver>::default());
+        let worker = Worker::new(&self.backend.context).map_err(local_error)?;
+        let receiver = Rc::<MessageReceiver>::default();
         let (peer_address, windows) = if self.use_messages {
             let handler = Rc::clone(&receiver);
             worker.on_message(move |header, bytes| handler.handle_message(header, bytes)).map_err(local_error)?;
@@ -114,7 +115,9 @@ impl UcxClient {
     /// Requests a server-side worker and returns its address. `local_address` is empty in one-sided
     /// mode.
     fn open_remote_worker(&self, socket: &OwnedFd, local_address: &[u8], progress: &TransferProgress) -> Result<Vec<u8>, TransferError> {
-        let (pages, checksums, timeout_ms) = (Vec::new(), Checksums::None, local_address.len() as u32);
+        let pages = Vec::new();
+        let checksums = Checksums::None;
+        let timeout_ms = local_address.len() as u32;
         let request = protocol::Request { op: Op::OpenWorker, region: PROBE_REGION, token: self.connect_token, timeout_ms, pages, checksums };
         send(socket.as_fd(), &request.encode(), progress)?;
         send(socket.as_fd(), local_address, progress)?;
@@ -201,7 +204,8 @@ impl RmaTransfer<'_> {
         let mut receiver = PageReceiver::new(guard, &pages, &self.batch.checksums);
         let mut segments = rma_segments(&self.batch.pages);
         let mut inflight: VecDeque<(Segment, Request)> = VecDeque::with_capacity(MAX_INFLIGHT_OPS);
-        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
+        let mut poller = WorkerPoller::new();
+        let mut steps = 0;
         loop {
             while inflight.len() < MAX_INFLIGHT_OPS
                 && let Some(segment) = segments.next()
@@ -234,7 +238,8 @@ impl RmaTransfer<'_> {
     fn post(&self, segment: &Segment) -> Result<Request, TransferError> {
         let index = segment.pages.start;
         let page = self.batch.pages.get(index).ok_or(TransferError::OutOfBounds { page: index })?;
-        let (page_offset, bytes) = (u64::from(segment.page_offset), u64::from(segment.bytes));
+        let page_offset = u64::from(segment.page_offset);
+        let bytes = u64::from(segment.bytes);
         let remote =
             page.remote.checked_add(page_offset).filter(|offset| offset.checked_add(bytes).is_some_and(|end| end <= self.len));
         let address = remote.and_then(|offset| self.base.checked_add(offset));

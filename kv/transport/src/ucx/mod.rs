@@ -179,7 +179,8 @@ impl Transport for UcxTransport {
     }
 
     fn offer(&self, region: RegionId) -> Option<TransportOffer> {
-        let (window, probe) = (self.backend.window(region)?, self.backend.window(PROBE_REGION)?);
+        let window = self.backend.window(region)?;
+        let probe = self.backend.window(PROBE_REGION)?;
         let ucx_address = UcxAddress { control: self.control, window, probe };
         Some(TransportOffer { kind: TransportKind::Ucx, address: ucx_address.to_string() })
     }
@@ -188,7 +189,9 @@ impl Transport for UcxTransport {
         let ucx_address = peer.address(TransportKind::Ucx).and_then(|address| address.parse::<UcxAddress>().ok());
         let ucx_address = ucx_address.ok_or_else(|| TransferError::Unreachable("peer does not offer UCX".to_owned()))?;
         let windows = [(peer.region, peer.len, ucx_address.window), (PROBE_REGION, PROBE_BYTES as u64, ucx_address.probe)];
-        let (backend, control, connect_token) = (Arc::clone(&self.backend), ucx_address.control, peer.connect_token);
+        let backend = Arc::clone(&self.backend);
+        let control = ucx_address.control;
+        let connect_token = peer.connect_token;
         let use_messages = !self.boot_id.is_empty() && peer.boot_id == self.boot_id;
         Session::start_with(TransportKind::Ucx, peer.host, move || UcxClient::new(backend, control, connect_token, windows, use_messages))
     }

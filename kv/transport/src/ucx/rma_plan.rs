@@ -13,7 +13,8 @@ fn is_adjacent(last: &Page, next: &Page) -> bool {
 
 /// Returns segments in batch order, each contiguous in both regions.
 pub(super) fn rma_segments(pages: &[Page]) -> impl Iterator<Item = Segment> + '_ {
-    let (mut index, mut page_offset) = (0, 0_u32);
+    let mut index = 0;
+    let mut page_offset = 0_u32;
     std::iter::from_fn(move || {
         let page = pages.get(index)?;
         let remaining = page.len - page_offset;
@@ -23,7 +24,8 @@ pub(super) fn rma_segments(pages: &[Page]) -> impl Iterator<Item = Segment> + '_
             (index, page_offset) = if bytes == remaining { (index + 1, 0) } else { (index, page_offset + bytes) };
             return Some(segment);
         }
-        let (first, mut bytes) = (index, page.len);
+        let first = index;
+        let mut bytes = page.len;
         index += 1;
         while let Some(next) = pages.get(index)
             && is_adjacent(&pages[index - 1], next)

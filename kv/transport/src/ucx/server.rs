@@ -32,7 +32,8 @@ const CHECK_INTERVAL_STEPS: usize = 16;
 
 impl ServerBackend for UcxBackend {
     fn open_worker(self: Arc<Self>, peer_address: &[u8]) -> Result<Box<dyn PeerWorker>, TransferError> {
-        let (worker, receiver) = (Worker::new(&self.context).map_err(local_error)?, Rc::<MessageReceiver>::default());
+        let worker = Worker::new(&self.context).map_err(local_error)?;
+        let receiver = Rc::<MessageReceiver>::default();
         let handler = Rc::clone(&receiver);
         worker.on_message(move |header, bytes| handler.handle_message(header, bytes)).map_err(local_error)?;
         let endpoint = match peer_address.is_empty() {
@@ -82,7 +83,8 @@ impl PeerWorker for UcxPeerWorker {
     }
 
     fn progress_until_readable(&self, fd: BorrowedFd<'_>, wait: &ServerWaitContext<'_>) -> Result<(), TransferError> {
-        let (mut poller, mut busy_polls) = (WorkerPoller::new(), 0_usize);
+        let mut poller = WorkerPoller::new();
+        let mut busy_polls = 0_usize;
         loop {
             // Polling the socket is a syscall, which costs more than copying a page through shared
             // memory.
@@ -101,7 +103,8 @@ impl PeerWorker for UcxPeerWorker {
 
     fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
         let endpoint = self.endpoint.as_ref().ok_or(TransferError::Rejected(PeerRejection::NotOffered))?;
-        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
+        let mut poller = WorkerPoller::new();
+        let mut steps = 0;
         send_pages(endpoint, transfer.region, transfer.pages, |blocked| {
             if !blocked {
                 return check_periodically(transfer, &mut steps);
@@ -118,7 +121,8 @@ impl PeerWorker for UcxPeerWorker {
     }
 
     fn finish_receive(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError> {
-        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
+        let mut poller = WorkerPoller::new();
+        let mut steps = 0;
         let outcome = loop {
             match self.receiver.status() {
                 Ok((_, true)) => break Ok(()),

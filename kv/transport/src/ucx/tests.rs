@@ -16,7 +16,8 @@ proptest! {
     fn rma_segments_are_contiguous_and_cover_every_byte_once(
         steps in prop::collection::vec((any::<bool>(), 1_u32..3_000_000), 0..40),
     ) {
-        let (mut offset, mut pages) = (0_u64, Vec::new());
+        let mut offset = 0_u64;
+        let mut pages = Vec::new();
         for (gap, len) in steps {
             offset += if gap { 4_096 } else { 0 };
             pages.push(Page { local: offset, remote: offset + 77, len });

@@ -65,7 +65,10 @@ impl TwoSidedTransfer<'_> {
     }
 
     fn pull(&self) -> Result<(), TransferError> {
-        let (mut poller, mut steps, mut reported, mut server_done) = (WorkerPoller::new(), 0, 0, false);
+        let mut poller = WorkerPoller::new();
+        let mut steps = 0;
+        let mut reported = 0;
+        let mut server_done = false;
         loop {
             let (verified, complete) = self.connection.receiver.status()?;
             if verified > reported {
@@ -85,7 +88,8 @@ impl TwoSidedTransfer<'_> {
     }
 
     fn push(&self, local: &[(u64, u32)]) -> Result<(), TransferError> {
-        let (mut poller, mut steps) = (WorkerPoller::new(), 0);
+        let mut poller = WorkerPoller::new();
+        let mut steps = 0;
         let socket = self.connection.socket.as_fd();
         send_pages(&self.connection.endpoint, &self.batch.local, local, |blocked| {
             let check_socket = if blocked { self.poll_worker(&mut poller, &mut steps, true)? } else { self.check_periodically(&mut steps)? };

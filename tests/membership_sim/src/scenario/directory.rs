@@ -32,7 +32,8 @@ pub(super) fn directory(options: &ScenarioOptions) -> ScenarioOutcome {
     options.log_progress(&world, "all records replicated");
     let sync_bytes = sync_rates.tcp * sync_time;
     world.run(20 * SECOND);
-    let (mut label_latency, mut instance_latency) = (0.0_f64, 0.0_f64);
+    let mut label_latency = 0.0_f64;
+    let mut instance_latency = 0.0_f64;
     for round in 0..5 {
         let slot = world.random_index(options.nodes);
         label_latency = label_latency.max(measure_update(&mut world, options, slot, |record| {

@@ -47,7 +47,8 @@ pub(super) fn asymmetric_partition(options: &ScenarioOptions) -> ScenarioOutcome
     let mut world = options.converged_world();
     let victim = options.nodes - 1;
     world.set_group(victim, 1);
-    let (mut elapsed, mut phase_counts) = (0.0_f64, [0.0; 2]);
+    let mut elapsed = 0.0_f64;
+    let mut phase_counts = [0.0; 2];
     for (phase, (from, to)) in [(1, 0), (0, 1)].into_iter().enumerate() {
         let before = world.invariants.false_positives();
         world.mark_faulty(victim);
@@ -92,7 +93,9 @@ pub(super) fn freeze(options: &ScenarioOptions) -> ScenarioOutcome {
 
 pub(super) fn name_conflict(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
-    let (name, one, two) = (options.nodes, options.nodes, options.nodes + 1);
+    let name = options.nodes;
+    let one = options.nodes;
+    let two = options.nodes + 1;
     world.start_as(one, name, one, 1);
     world.run(100 * MS);
     world.start_as(two, name, two, 1);

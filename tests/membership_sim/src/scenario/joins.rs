@@ -27,7 +27,8 @@ pub(super) fn start(options: &ScenarioOptions) -> ScenarioOutcome {
 
 pub(super) fn join(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
-    let (mut propagation_time, mut sync_time) = (0.0_f64, 0.0_f64);
+    let mut propagation_time = 0.0_f64;
+    let mut sync_time = 0.0_f64;
     for joiner in options.nodes..options.nodes + 5 {
         world.start(joiner);
         let num_peers = world.live().count() - 1;

@@ -139,7 +139,8 @@ impl ScenarioOutcome {
     /// Runs the final consistency check and collects the results.
     pub(super) fn from_world(world: &mut World, measurements: Vec<Measurement>) -> Self {
         world.verify_views();
-        let (violations, log) = (world.invariants.violations().to_vec(), world.invariants.log().to_vec());
+        let violations = world.invariants.violations().to_vec();
+        let log = world.invariants.log().to_vec();
         Self { measurements, violations, log, time: world.now(), events: world.events }
     }
 }

@@ -11,7 +11,8 @@ use crate::seconds;
 
 pub(super) fn kill(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
-    let (mut detection_time, mut rejoin_time) = (0.0_f64, 0.0_f64);
+    let mut detection_time = 0.0_f64;
+    let mut rejoin_time = 0.0_f64;
     for round in 0..5 {
         let victim = (options.nodes / 2 + round) % options.nodes;
         world.kill(victim);

@@ -12,7 +12,8 @@ const NODE_HOURS: f64 = 1_000.0;
 
 pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
-    let (snapshot, before) = (world.traffic_snapshot(), world.invariants.false_positives());
+    let snapshot = world.traffic_snapshot();
+    let before = world.invariants.false_positives();
     for minute in 0..options.minutes {
         world.run(60 * SECOND);
         if minute % 10 == 9 {

@@ -89,7 +89,8 @@ impl World {
         node.inbox.clear();
         node.tcp_backlog.clear();
         node.tick_at = None;
-        let (name, addr) = (node.name, node.address);
+        let name = node.name;
+        let addr = node.address;
         if self.listeners[addr] == Some(slot) {
             self.listeners[addr] = None;
         }
@@ -215,7 +216,8 @@ impl World {
         let time = (self.now - snapshot.at).max(1) as f64 / SECOND as f64;
         let mut rates = TrafficRates::default();
         for slot in self.live() {
-            let (traffic, (sent, tcp)) = (&self.nodes[slot].traffic, snapshot.sent.get(slot).copied().unwrap_or_default());
+            let traffic = &self.nodes[slot].traffic;
+            let (sent, tcp) = snapshot.sent.get(slot).copied().unwrap_or_default();
             // A restart resets the counters.
             let udp = traffic.sent.saturating_sub(sent) as f64 / time;
             rates.udp += udp;

@@ -258,7 +258,8 @@ impl World {
         if !node.traffic.record_send(bytes, self.now) {
             self.invariants.record_violation(self.now, || format!("node {slot} sends many more packets than it receives"));
         }
-        let (from, from_group) = (node.address, node.group);
+        let from = node.address;
+        let from_group = node.group;
         let Some(to) = address_index(to) else { return };
         let to_group = self.listener(to).map_or(0, |slot| self.nodes[slot].group);
         if let Some(latency) = self.network.datagram_latency(from_group, to_group, &mut self.rng) {

@@ -136,7 +136,10 @@ impl TrafficStats {
         let second = now / SECOND;
         if second != self.second {
             self.previous_received = if second == self.second + 1 { self.window_received } else { 0 };
-            (self.second, self.window_packets, self.window_bytes, self.window_received) = (second, 0, 0, 0);
+            self.second = second;
+            self.window_packets = 0;
+            self.window_bytes = 0;
+            self.window_received = 0;
         }
     }
 }

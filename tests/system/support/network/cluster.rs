@@ -89,7 +89,8 @@ impl NetworkCluster {
         let file = tun::open(&device).map_err(|error| format!("/dev/net/tun: {error}"))?;
         ip(&["link", "set", &device, "netns", namespace.name()])?;
         let add = format!("address add {address}/24 dev {device}");
-        let (up, route) = (format!("link set {device} up"), format!("route add default dev {device}"));
+        let up = format!("link set {device} up");
+        let route = format!("route add default dev {device}");
         namespace.configure(&[&add, &up, &route])?;
         self.fabric.attach(address, file);
         self.hosts.push(VirtualHost { namespace, ip: address });
@@ -115,7 +116,8 @@ impl NetworkCluster {
 
     pub(crate) fn launch_with_seed_addresses(&self, host_index: usize, name: &str, seeds: &[&str], args: &[&str]) -> StartingNode {
         let host = &self.hosts[host_index];
-        let (mesh_address, http) = (host.mesh_address(), format!("{}:{HTTP_PORT}", host.ip));
+        let mesh_address = host.mesh_address();
+        let http = format!("{}:{HTTP_PORT}", host.ip);
         let mut subcommand = if seeds.is_empty() { vec!["up"] } else { vec!["join"] };
         subcommand.extend(seeds);
         if !args.contains(&"--bind") {
@@ -189,7 +191,8 @@ impl NetworkCluster {
     /// Asserts that no datagram was oversized or fragmented and returns the traffic statistics.
     pub(crate) fn finish(&self) -> TrafficStats {
         let stats = self.fabric.stats();
-        let (passed, dropped) = (stats.delivered, stats.dropped);
+        let passed = stats.delivered;
+        let dropped = stats.dropped;
         eprintln!("{passed} packets passed, {dropped} lost, largest datagram {} bytes", stats.max_datagram_size);
         assert!(stats.max_datagram_size <= MAX_DATAGRAM_SIZE, "oversized datagram of {} bytes", stats.max_datagram_size);
         assert_eq!(stats.fragments, 0, "packets were fragmented");

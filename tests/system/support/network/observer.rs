@@ -114,9 +114,12 @@ impl ClusterObserver {
         let mut tasks = JoinSet::new();
         let started = Instant::now();
         for observer in observers {
-            let (client, target, name) = (self.clone(), link_key(observer), observer.name.clone());
+            let client = self.clone();
+            let target = link_key(observer);
+            let name = observer.name.clone();
             let subjects: Vec<String> = subjects.iter().map(|subject| (*subject).to_owned()).collect();
-            let (observations, poll_counts) = (observations.clone(), poll_counts.clone());
+            let observations = observations.clone();
+            let poll_counts = poll_counts.clone();
             tasks.spawn(async move {
                 loop {
                     if let Some(rows) = client.query::<Vec<NodeRow>>(target, op::NODES).await {

@@ -62,7 +62,8 @@ fn measure_speedup(time: &dyn Fn(&mut dyn FnMut()) -> Duration, [candidate, base
 fn attention_speedup(candidate: &Kernels, baseline: &Kernels, time: &dyn Fn(&mut dyn FnMut()) -> Duration) -> f64 {
     const DIM: usize = 64;
     const BLOCKS: usize = 32;
-    let (group_size, num_tokens) = (3, 16);
+    let group_size = 3;
+    let num_tokens = 16;
     let mut rng = Lcg(7);
     let kv_cache: Vec<u16> = (0..BLOCKS * 2 * 16 * DIM).map(|_| f16::from_f32(rng.float(1.0)).to_bits()).collect();
     let queries = rng.floats(num_tokens * group_size * DIM, 4.0);
@@ -70,8 +71,10 @@ fn attention_speedup(candidate: &Kernels, baseline: &Kernels, time: &dyn Fn(&mut
     let start_position = BLOCKS * 16 - num_tokens;
     let task = AttentionTask { queries: &queries, stride: group_size * DIM, num_tokens, start_position, group_size, dim: DIM, block: &block };
     let work = |kernels: &Kernels| {
-        let (kernels, task) = (*kernels, &task);
-        let (mut scratch, mut out) = (AttentionScratch::default(), vec![0.0; num_tokens * group_size * DIM]);
+        let kernels = *kernels;
+        let task = &task;
+        let mut scratch = AttentionScratch::default();
+        let mut out = vec![0.0; num_tokens * group_size * DIM];
         move || {
             kernels.attention(black_box(task), &mut scratch, &mut out);
             black_box(&out);
@@ -89,7 +92,8 @@ fn matmul_speedup(candidate: &Kernels, baseline: &Kernels, format: QuantFormat, 
     let panel = rng.panel(format, BLOCKS);
     let x = rng.floats(NUM_COLUMNS * BLOCKS * QUANT_BLOCK, 3.0);
     let work = |kernels: &Kernels| {
-        let (kernels, bytes) = (*kernels, panel.as_slice());
+        let kernels = *kernels;
+        let bytes = panel.as_slice();
         let mut columns = QuantizedActivations::new(ActivationPrecision::Int16);
         columns.resize(NUM_COLUMNS, BLOCKS);
         let out = ActivationWriter::new(&mut columns);

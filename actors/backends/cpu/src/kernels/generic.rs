@@ -170,7 +170,8 @@ pub(super) fn silu_mul(gate: &mut [f32], up: &[f32]) {
 pub(super) fn apply_rope(heads: &mut [f32], angles: &[f32], dim: usize) {
     for head in heads.chunks_exact_mut(dim) {
         for (pair, angle) in head.chunks_exact_mut(2).zip(angles.chunks_exact(2)) {
-            let (a, b) = (pair[0], pair[1]);
+            let a = pair[0];
+            let b = pair[1];
             pair[0] = a * angle[0] - b * angle[1];
             pair[1] = a * angle[1] + b * angle[0];
         }
@@ -303,8 +304,10 @@ fn online_softmax_step(scores: &mut [f32], valid: usize, running_max: &mut f32, 
 /// The CPU has the features of `S`.
 #[inline(always)]
 pub(super) unsafe fn attention<S: Simd>(task: &AttentionTask<'_>, scratch: &mut AttentionScratch, out: &mut [f32]) {
-    let (dim, group_size) = (task.dim, task.group_size);
-    let (width, rows) = (group_size * dim, task.num_tokens * group_size);
+    let dim = task.dim;
+    let group_size = task.group_size;
+    let width = group_size * dim;
+    let rows = task.num_tokens * group_size;
     assert!(dim % LANES == 0 && out.len() == rows * dim, "attention output shape must match the queries");
     let scale = 1.0 / (dim as f32).sqrt();
     scratch.queries.clear();

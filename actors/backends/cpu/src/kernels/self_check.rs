@@ -88,7 +88,8 @@ fn matmul_difference(
     precision: ActivationPrecision,
 ) -> Option<&'static str> {
     let x = rng.floats(count * BLOCKS * QUANT_BLOCK, 3.0);
-    let (actual, expected) = (quantize_columns(a, &x, count, precision), quantize_columns(b, &x, count, precision));
+    let actual = quantize_columns(a, &x, count, precision);
+    let expected = quantize_columns(b, &x, count, precision);
     let quants_differ = actual.quants_i8 != expected.quants_i8 || actual.quants_i16 != expected.quants_i16 || actual.quant_sums != expected.quant_sums;
     if quants_differ || bits_differ(&actual.scaled_sums, &expected.scaled_sums) || bits_differ(&actual.scales, &expected.scales) {
         return Some("quantized activations");
@@ -107,7 +108,8 @@ fn matmul_difference(
 }
 
 fn elementwise_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'static str> {
-    let (x, y) = (rng.floats(96, 40.0), rng.floats(96, 2.0));
+    let x = rng.floats(96, 40.0);
+    let y = rng.floats(96, 2.0);
     let mut out = [vec![0.0; 96], vec![0.0; 96]];
     for (kernels, out) in [a, b].into_iter().zip(&mut out) {
         kernels.apply_norm(&x, &y, kernels.norm_scale(&x, 1e-5), out);

@@ -36,7 +36,8 @@ impl GgufModel {
 
     /// Reads the hyperparameters. `vocab` is the tokenizer's vocabulary size.
     pub(super) fn config(&self, vocab_size: usize) -> Result<LlamaConfig, String> {
-        let (hidden_size, num_heads) = (self.read_usize("llama.embedding_length")?, self.read_usize("llama.attention.head_count")?);
+        let hidden_size = self.read_usize("llama.embedding_length")?;
+        let num_heads = self.read_usize("llama.attention.head_count")?;
         let head_dim = match self.header.unsigned("llama.attention.key_length") {
             Some(dim) => usize::try_from(dim).map_err(|_| "head size is too large")?,
             None => hidden_size.checked_div(num_heads).ok_or("llama.attention.head_count is 0")?,

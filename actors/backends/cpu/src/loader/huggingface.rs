@@ -95,7 +95,8 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
         let value = json[key].as_u64().ok_or_else(|| format!("{key} is missing or not an unsigned integer"))?;
         usize::try_from(value).map_err(|_| format!("{key} is too large"))
     };
-    let (hidden_size, num_heads) = (read_usize("hidden_size")?, read_usize("num_attention_heads")?);
+    let hidden_size = read_usize("hidden_size")?;
+    let num_heads = read_usize("num_attention_heads")?;
     let head_dim = match json["head_dim"].is_null() {
         false => read_usize("head_dim")?,
         true => hidden_size.checked_div(num_heads).ok_or("num_attention_heads is 0")?,

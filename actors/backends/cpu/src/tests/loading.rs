@@ -76,7 +76,8 @@ impl ReferenceModel<'_> {
         for head in x.chunks_mut(HEAD_DIM) {
             for (i, angle) in angles.iter().enumerate() {
                 let (sine, cosine) = (position as f64 * angle).sin_cos();
-                let (a, b) = (head[i], head[i + HEAD_DIM / 2]);
+                let a = head[i];
+                let b = head[i + HEAD_DIM / 2];
                 head[i] = a * cosine - b * sine;
                 head[i + HEAD_DIM / 2] = a * sine + b * cosine;
             }

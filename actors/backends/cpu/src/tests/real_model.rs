@@ -181,7 +181,8 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
     }
     for step in 0..cases[0].tokens.len() - 1 {
         let items = cases.iter().zip(&block_tables).map(|(case, blocks)| {
-            let (tokens, start) = (&case.tokens[step..=step], case.prompt.len() + step);
+            let tokens = &case.tokens[step..=step];
+            let start = case.prompt.len() + step;
             BatchItem { tokens, start, blocks, needs_logits: true }
         });
         let computed = backend.forward(&Batch { items: items.collect() }).unwrap();

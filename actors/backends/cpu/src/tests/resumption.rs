@@ -23,7 +23,8 @@ fn generate(
     sampling: &SamplingParams,
     stop: &StopParams,
 ) -> (Vec<TokenId>, FinishReason) {
-    let (mut sampling, mut stop) = (sampling.clone(), stop.clone());
+    let mut sampling = sampling.clone();
+    let mut stop = stop.clone();
     // Use the seed of the request's second choice.
     sampling.seed = sampling.seed.wrapping_add(1);
     stop.max_tokens -= prior_output.len() as u32;

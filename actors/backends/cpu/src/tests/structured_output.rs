@@ -60,7 +60,8 @@ fn assert_matches_schema(text: &str) {
 #[test]
 fn output_matches_schema_for_every_seed() {
     let model = model(0);
-    let (mut engine, tokenizer) = (model.create_engine(), tokenizer(&model));
+    let mut engine = model.create_engine();
+    let tokenizer = tokenizer(&model);
     for seed in 0..SEEDS {
         engine.submit(constrained_request(&*engine, &model, seed, seed, person_schema())).unwrap();
     }
@@ -113,7 +114,8 @@ fn completed_grammar_overrides_min_tokens_and_ignore_eos() {
     let mut engine = model.create_engine();
     let constraint = || StructuredOutput::Choice(vec!["yes".to_owned(), "no".to_owned()]);
     let mut long = constrained_request(&*engine, &model, 0, 1, constraint());
-    (long.stop.min_tokens, long.stop.ignore_eos) = (50, true);
+    long.stop.min_tokens = 50;
+    long.stop.ignore_eos = true;
     engine.submit(long).unwrap();
     engine.submit(constrained_request(&*engine, &model, 1, 1, constraint())).unwrap();
     let outputs = run_until_idle(&mut *engine);

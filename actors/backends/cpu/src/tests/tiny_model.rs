@@ -329,7 +329,8 @@ fn encode(format: WeightFormat, row: &[f32], out: &mut Vec<u8>) {
             for block in row.chunks(32) {
                 let low = block.iter().copied().fold(f32::INFINITY, f32::min);
                 let high = block.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-                let (scale, offset) = (f16::from_f32((high - low) / 15.0), f16::from_f32(low));
+                let scale = f16::from_f32((high - low) / 15.0);
+                let offset = f16::from_f32(low);
                 out.extend(scale.to_le_bytes());
                 out.extend(offset.to_le_bytes());
                 let quantize = |x: f32| ((x - offset.to_f32()) / scale.to_f32()).round().clamp(0.0, 15.0) as u8;

@@ -52,7 +52,8 @@ impl BlockInventory {
 
     /// Returns `(parent, block)` pairs, with parents before their children.
     pub(crate) fn device_blocks(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        let (mut list, mut visited) = (Vec::with_capacity(self.device.len()), HashSet::new());
+        let mut list = Vec::with_capacity(self.device.len());
+        let mut visited = HashSet::new();
         let mut path = Vec::new();
         for hash in self.device.keys() {
             let mut next = Some(*hash);

@@ -43,7 +43,9 @@ pub(super) enum ZmtpItem {
 /// Encodes the greeting that opens a connection.
 pub(super) fn greeting() -> [u8; GREETING_LEN] {
     let mut bytes = [0; GREETING_LEN];
-    (bytes[0], bytes[9], bytes[10]) = (0xff, 0x7f, 3);
+    bytes[0] = 0xff;
+    bytes[9] = 0x7f;
+    bytes[10] = 3;
     bytes[12..16].copy_from_slice(b"NULL");
     bytes
 }
@@ -191,7 +193,8 @@ mod tests {
     use super::*;
 
     fn items(parts: &[&[u8]]) -> Result<Vec<ZmtpItem>, ZmtpError> {
-        let (mut decoder, mut items) = (Decoder::default(), Vec::new());
+        let mut decoder = Decoder::default();
+        let mut items = Vec::new();
         for part in parts {
             decoder.push(part);
             while let Some(item) = decoder.next()? {
@@ -246,7 +249,8 @@ mod tests {
                 let frames: Vec<&[u8]> = frames.iter().map(Vec::as_slice).collect();
                 stream.extend(message(&frames));
             }
-            let (mut rest, mut parts) = (&stream[..], Vec::new());
+            let mut rest = &stream[..];
+            let mut parts = Vec::new();
             for cut in cuts {
                 let (part, left) = rest.split_at(cut.min(rest.len()));
                 parts.push(part);

@@ -54,7 +54,8 @@ pub(crate) fn strip_model_defaults(protocol: EngineProtocol, request: &mut Seque
 
 /// Returns the name of the first request parameter that the protocol cannot express.
 pub(crate) fn unsupported_param(protocol: EngineProtocol, request: &SequenceRequest, seed: HashSeed) -> Option<&'static str> {
-    let (sampling, stop) = (&request.sampling, &request.stop);
+    let sampling = &request.sampling;
+    let stop = &request.stop;
     let salted = request.hash_seed != seed;
     if request.structured_output.as_ref().is_some_and(|constraint| structured_output::request_field(protocol, constraint).is_none()) {
         return Some("guide");

@@ -22,7 +22,8 @@ use starling_engine::SequenceRequest;
 use crate::tokenizer::TextCodec;
 
 pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> Result<HttpRequest, String> {
-    let (sampling, stop) = (&request.sampling, &request.stop);
+    let sampling = &request.sampling;
+    let stop = &request.stop;
     let mut body = json!({
         "prompt": context.codec.decode(&request.prompt)?,
         "max_tokens": stop.max_tokens,

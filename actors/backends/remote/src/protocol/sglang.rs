@@ -27,7 +27,8 @@ use starling_protocol::sampling::SampledToken;
 use starling_protocol::sampling::TokenLogprob;
 
 pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> HttpRequest {
-    let (sampling, stop) = (&request.sampling, &request.stop);
+    let sampling = &request.sampling;
+    let stop = &request.stop;
     let mut params = json!({
         "max_new_tokens": stop.max_tokens,
         "min_new_tokens": remaining_min_tokens(request),
@@ -88,7 +89,8 @@ impl SglangParser {
             parse_token_ids(&data["output_ids"]).map_err(|_| "response has no output_ids; upgrade SGLang".to_owned())?;
         let num_new = total.checked_sub(self.num_received).filter(|num_new| *num_new <= ids.len());
         let num_new = num_new.ok_or_else(|| {
-            let (num_received, num_ids) = (self.num_received, ids.len());
+            let num_received = self.num_received;
+            let num_ids = ids.len();
             format!("completion_tokens is {total}, but received {num_ids} output_ids after {num_received} tokens")
         })?;
         self.num_received = total;
@@ -97,7 +99,8 @@ impl SglangParser {
             let list = list.as_array().map(Vec::as_slice).unwrap_or_default();
             list[list.len().saturating_sub(num_new)..].to_vec()
         };
-        let (chosen, top) = (tail(&meta["output_token_logprobs"]), tail(&meta["output_top_logprobs"]));
+        let chosen = tail(&meta["output_token_logprobs"]);
+        let top = tail(&meta["output_top_logprobs"]);
         let new_ids = ids[ids.len() - num_new..].iter().enumerate();
         new_ids.map(|(index, id)| self.parse_sampled_token(*id, chosen.get(index), top.get(index))).collect()
     }
@@ -117,7 +120,8 @@ impl ResponseParser for SglangParser {
         if let Some(end) = parse_error_event(data) {
             return Ok(ResponseChunk { end: Some(end), ..ResponseChunk::default() });
         }
-        let (meta, reason) = (&data["meta_info"], &data["meta_info"]["finish_reason"]);
+        let meta = &data["meta_info"];
+        let reason = &data["meta_info"]["finish_reason"];
         if reason["type"] == "abort" {
             return Ok(ResponseChunk { end: Some(parse_abort(reason)), ..ResponseChunk::default() });
         }

@@ -130,7 +130,8 @@ fn model_sampling_defaults_do_not_cause_rejection() {
     let defaults = SamplingDefaults { top_k: Some(20), repetition_penalty: Some(1.05), ..SamplingDefaults::default() };
     let check_top_k = |top_k| {
         let mut sequence = SequenceRequest { hash_seed: SEED, logprobs: None, ..request(1, &[3]) };
-        (sequence.sampling.top_k, sequence.sampling.repetition_penalty) = (top_k, 1.05);
+        sequence.sampling.top_k = top_k;
+        sequence.sampling.repetition_penalty = 1.05;
         strip_model_defaults(EngineProtocol::OpenAi, &mut sequence, defaults);
         unsupported_param(EngineProtocol::OpenAi, &sequence, SEED)
     };
@@ -272,7 +273,8 @@ fn structured_output_maps_to_protocol_fields() {
     let schema = r#"{"type":"object","properties":{"b":{},"a":{}}}"#;
     let request_with = |constraint: &StructuredOutput| SequenceRequest { hash_seed: SEED, structured_output: Some(constraint.clone()), ..request(1, &[3]) };
     let choice = StructuredOutput::Choice(vec!["a|b".to_owned(), "say \"c\"\n".to_owned()]);
-    let (parsed_schema, any): (Value, Value) = (serde_json::from_str(schema).expect("JSON"), json!({"type": "object"}));
+    let parsed_schema: Value = serde_json::from_str(schema).expect("JSON");
+    let any: Value = json!({"type": "object"});
     let cases = [
         (
             StructuredOutput::Schema(schema.to_owned()),

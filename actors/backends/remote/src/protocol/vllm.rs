@@ -26,7 +26,8 @@ use starling_protocol::sampling::SampledToken;
 use starling_protocol::sampling::TokenLogprob;
 
 pub(super) fn build_request(request: &SequenceRequest, context: &RequestContext<'_>) -> HttpRequest {
-    let (sampling, stop) = (&request.sampling, &request.stop);
+    let sampling = &request.sampling;
+    let stop = &request.stop;
     let mut body = json!({
         "prompt": &*request.prompt,
         "max_tokens": stop.max_tokens,

@@ -87,7 +87,8 @@ impl VerifyingBackend {
 
 impl Backend for VerifyingBackend {
     fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
-        let (mut rows, mut tokens) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut tokens = 0;
         for item in &batch.items {
             let mut state = self.verify_prefix(item);
             for (index, token) in item.tokens.iter().enumerate() {

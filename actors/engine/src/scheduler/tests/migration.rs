@@ -50,7 +50,8 @@ fn combined_output(source: &Harness, target: &Harness, id: SequenceId) -> Vec<To
 
 #[test]
 fn migration_recomputes_nothing() {
-    let (mut source, mut target) = (Harness::new(limits(4, 16, 32)), Harness::new(limits(4, 16, 32)));
+    let mut source = Harness::new(limits(4, 16, 32));
+    let mut target = Harness::new(limits(4, 16, 32));
     let prompt: Vec<TokenId> = (40..55).collect();
     let original = request_ignoring_eos(&prompt, 20);
     source.scheduler.submit(&original).expect("has capacity");
@@ -88,7 +89,8 @@ fn expected_output_ignoring_eos(prompt: &[TokenId], max_tokens: usize) -> Vec<To
 
 #[test]
 fn migration_queues_on_full_batch_and_releases_blocks_on_rejection() {
-    let (mut source, mut target) = (Harness::new(limits(4, 16, 32)), Harness::new(limits(1, 16, 32)));
+    let mut source = Harness::new(limits(4, 16, 32));
+    let mut target = Harness::new(limits(1, 16, 32));
     target.scheduler.submit(&request(7, &[3, 2, 1], 8)).expect("has capacity");
     target.step();
     let original = request_ignoring_eos(&(40..55).collect::<Vec<_>>(), 12);
@@ -110,7 +112,8 @@ fn migration_queues_on_full_batch_and_releases_blocks_on_rejection() {
 
 #[test]
 fn running_sequence_reclaims_blocks_from_queued_migration() {
-    let (mut source, mut target) = (Harness::new(limits(4, 16, 32)), Harness::new(limits(1, 16, 8)));
+    let mut source = Harness::new(limits(4, 16, 32));
+    let mut target = Harness::new(limits(1, 16, 8));
     let local = request_ignoring_eos(&[3, 2, 1], 24);
     target.scheduler.submit(&SequenceRequest { id: SequenceId(7), ..local.clone() }).expect("has capacity");
     target.step();

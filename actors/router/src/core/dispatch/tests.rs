@@ -53,8 +53,10 @@ impl Schedulable for TestRequest {
     fn scheduling_request(&self) -> SchedulingRequest<'_> {
         let prompt_tokens = self.chain.len() as u32 * BLOCK_SIZE;
         let request_id = RequestId(self.request_id);
-        let (constraints, migration_source) = (Some(&self.constraints), self.migration_source.as_ref());
-        let (exclude, failed) = (&self.exclude[..], &self.exclude[..]);
+        let constraints = Some(&self.constraints);
+        let migration_source = self.migration_source.as_ref();
+        let exclude = &self.exclude[..];
+        let failed = &self.exclude[..];
         let request = SchedulingRequest { id: request_id, prompt_tokens, block_size: BLOCK_SIZE, hashes: &self.chain, ..SchedulingRequest::default() };
         SchedulingRequest { constraints, exclude, failed, migration_source, ..request }
     }
@@ -146,7 +148,8 @@ fn queued_request_uses_cache_state_at_dispatch() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
     assert!(!fixture.router.has_capacity(ms(0)));
-    let (uncached, document) = (chain(1, 40), chain(2, 40));
+    let uncached = chain(1, 40);
+    let document = chain(2, 40);
     fixture.enqueue_prompt(1, &uncached, ms(0));
     fixture.enqueue_prompt(2, &document, ms(5));
     assert!(fixture.dispatch(ms(6)).is_empty());
@@ -184,7 +187,8 @@ fn requests_pinned_to_saturated_worker_do_not_block_others() {
 fn queued_request_exclusions_do_not_penalize_workers() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
-    let (failed, source) = (vec![worker(0)], Some(worker(0)));
+    let failed = vec![worker(0)];
+    let source = Some(worker(0));
     fixture.enqueue(TestRequest { exclude: failed, ..TestRequest::new(1, &chain(1, 4)) }, ms(0));
     fixture.enqueue(TestRequest { migration_source: source, ..TestRequest::new(2, &chain(2, 4)) }, ms(1));
     fixture.enqueue_prompt(3, &chain(3, 4), ms(2));
@@ -198,7 +202,8 @@ fn queued_request_exclusions_do_not_penalize_workers() {
 #[test]
 fn evicted_prefix_loses_its_priority() {
     let mut fixture = Fixture::new();
-    let (uncached, document) = (chain(1, 40), chain(2, 40));
+    let uncached = chain(1, 40);
+    let document = chain(2, 40);
     fixture.caches.store(0, &document);
     fixture.report_load([1_536, 1_536], 0, ms(0));
     fixture.enqueue_prompt(1, &uncached, ms(0));
@@ -316,11 +321,13 @@ fn tenants_are_charged_for_tokens_uncached_at_dispatch() {
         fixture.report_load([1_535, 1_536], 0, ms(step));
         for (entry, decision) in dispatch_queued(&mut fixture.queue, &mut fixture.router, &fixture.caches, ms(step)) {
             let (dispatches, tokens) = served.entry(&*entry.attrs.tenant == "cached").or_default();
-            (*dispatches, *tokens) = (*dispatches + 1, *tokens + decision.prefill_tokens);
+            *dispatches = *dispatches + 1;
+            *tokens = *tokens + decision.prefill_tokens;
             assert!(fixture.router.release(decision.reservation));
         }
     }
-    let ((dispatches, cached), (uncached_dispatches, uncached)) = (served[&true], served[&false]);
+    let (dispatches, cached) = served[&true];
+    let (uncached_dispatches, uncached) = served[&false];
     assert!(cached.abs_diff(uncached) <= 2 * 640 && dispatches >= 3 * uncached_dispatches, "{served:?}");
 }
 
@@ -336,7 +343,8 @@ fn tenant_with_too_many_constraint_groups_is_suspended() {
         enqueue_for_tenant(&mut fixture, &tenant, TestRequest { constraints, exclude, ..TestRequest::new(request_id, &chain(request_id, 4)) });
     }
     enqueue_for_tenant(&mut fixture, "modest", TestRequest::new(999, &chain(999, 4)));
-    let (constraints, exclude) = (RoutingConstraints { worker: Some(worker(1)), ..RoutingConstraints::default() }, vec![worker(7)]);
+    let constraints = RoutingConstraints { worker: Some(worker(1)), ..RoutingConstraints::default() };
+    let exclude = vec![worker(7)];
     enqueue_for_tenant(&mut fixture, "pinned", TestRequest { constraints, exclude, ..TestRequest::new(998, &chain(998, 4)) });
     fixture.report_load([1_536, 0], 0, ms(1));
     let mut dispatched: Vec<_> = fixture.dispatch(ms(1)).into_iter().map(|(request_id, worker, _)| (request_id, worker)).collect();

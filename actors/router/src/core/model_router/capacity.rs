@@ -141,7 +141,8 @@ impl ModelRouter {
 /// Returns the shortest prefill plus onboarding time among workers with enough free blocks.
 fn min_prefill_ms(ctx: &ScoringContext<'_>, free_blocks: &[f64]) -> Option<f64> {
     let ScoringContext { request, workers, hits, offloaded, .. } = ctx;
-    let (tokens, block_size) = (f64::from(request.prompt_tokens), f64::from(request.block_size));
+    let tokens = f64::from(request.prompt_tokens);
+    let block_size = f64::from(request.block_size);
     let compute_only_ms = workers.columns.min_prefill_ms(free_blocks, hits, tokens, block_size);
     // Onboarding can only lower the time, so the few workers with offloaded hits get a second pass.
     let with_onboarding_ms = |(slot, offloaded): (Slot, &OffloadedHits)| {

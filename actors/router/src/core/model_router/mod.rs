@@ -427,6 +427,7 @@ impl ModelRouter {
 /// Summarizes a candidate's offload-tier hits for the decision record.
 fn offload_summary(ctx: &ScoringContext<'_>, slot: Slot) -> Option<OffloadEstimate> {
     let offloaded = ctx.offloaded.get(slot).filter(|offloaded| offloaded.has_blocks())?.with_device_hits(ctx.hits[slot]);
-    let (rates, onboarded) = (ctx.workers.reports[slot].tiers?, ctx.onboard_plan(slot).blocks);
+    let rates = ctx.workers.reports[slot].tiers?;
+    let onboarded = ctx.onboard_plan(slot).blocks;
     Some(OffloadEstimate { host_blocks: offloaded.host, disk_blocks: offloaded.disk, loaded: onboarded, rates })
 }

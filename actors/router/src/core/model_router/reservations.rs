@@ -89,7 +89,8 @@ impl ModelRouter {
         }
         self.workers.update_load(slot, report);
         self.eligibility.on_load_report(slot);
-        let (workers, output_tokens) = (&self.workers, self.mean_output_tokens);
+        let workers = &self.workers;
+        let output_tokens = self.mean_output_tokens;
         self.regret_estimator.on_load_report(slot, report.received_at, |uncached_tokens| ttft_from_report(workers, slot, uncached_tokens, output_tokens));
         let mut unreported = std::mem::take(&mut self.unreported[slot]);
         unreported.retain(|pending| {
@@ -120,7 +121,8 @@ impl ModelRouter {
     pub fn record_first_token(&mut self, id: ReservationId) -> bool {
         let Some(reservation) = self.reservations.get_mut(&id) else { return false };
         reservation.can_migrate = true;
-        let (slot, remote_prefill) = (reservation.slot, reservation.remote_prefill.take());
+        let slot = reservation.slot;
+        let remote_prefill = reservation.remote_prefill.take();
         // Requests with transferred KV blocks get no sequence number, but the next report includes
         // them.
         let is_unconfirmed = |pending: &&mut UnreportedReservation| pending.id == id && pending.admission_seq.is_none();
@@ -163,7 +165,9 @@ impl ModelRouter {
     fn estimate_step(&self, slot: Slot) -> Option<StepEstimate> {
         let workers = &self.workers;
         workers.identity(slot).filter(|_| workers.has_reported[slot])?;
-        let (report, rates, limits) = (&workers.reports[slot], &workers.rates[slot], &workers.limits[slot]);
+        let report = &workers.reports[slot];
+        let rates = &workers.rates[slot];
+        let limits = &workers.limits[slot];
         let prefill_tokens = report.prefill_tokens.min(u64::from(limits.max_num_batched_tokens));
         let base_ms = rates.step_ms + prefill_tokens as f64 * rates.prefill_ms_per_token;
         let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;

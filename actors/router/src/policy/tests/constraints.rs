@@ -89,7 +89,8 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
     fixture.router = std::mem::replace(&mut fixture.router, ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1))
         .with_thresholds(thresholds);
     set_labels(&mut fixture, 0, &[("zone", "north")]);
-    let (pinned, unconstrained) = (RoutingConstraints { worker: Some(worker(0)), ..RoutingConstraints::default() }, RoutingConstraints::default());
+    let pinned = RoutingConstraints { worker: Some(worker(0)), ..RoutingConstraints::default() };
+    let unconstrained = RoutingConstraints::default();
     let north = Labels::from([("zone".to_owned(), "north".to_owned())]);
     // Ten requests fill the batch and its lookahead.
     let mut route = |constraints| {

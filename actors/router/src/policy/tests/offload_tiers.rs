@@ -193,7 +193,9 @@ fn pull_includes_only_tiers_faster_than_prefill() {
         fixture.store(0, Tier::Host, &chain[..40]);
         fixture.store(0, Tier::Disk, &chain);
         for (worker_index, queued, tiers) in [(0, 400_000, Some(tiers)), (1, 0, None)] {
-            let (received_at, rates, prefill_tokens) = (fixture.base.now, Some(RATES), queued);
+            let received_at = fixture.base.now;
+            let rates = Some(RATES);
+            let prefill_tokens = queued;
             let report = ReportedLoad { received_at, rates, prefill_tokens, link, tiers, ..ReportedLoad::default() };
             fixture.base.router.update_load(&worker(worker_index), Incarnation(1), report);
         }
@@ -218,7 +220,9 @@ fn disk_only_prefix_is_pulled_over_fast_link() {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         fixture.store(0, Tier::Disk, &chain);
         for (worker_index, queued, tiers) in [(0, 400_000, Some(TIERS)), (1, 0, None)] {
-            let (received_at, rates, prefill_tokens) = (fixture.base.now, Some(RATES), queued);
+            let received_at = fixture.base.now;
+            let rates = Some(RATES);
+            let prefill_tokens = queued;
             let report = ReportedLoad { received_at, rates, prefill_tokens, link, tiers, ..ReportedLoad::default() };
             fixture.base.router.update_load(&worker(worker_index), Incarnation(1), report);
         }
@@ -236,7 +240,8 @@ proptest! {
         (interference, recompute) in (0.0f64..3.0, 0.0f64..3.0),
     ) {
         let mut fixture = Fixture::new(PolicyName::Starling, workers.len());
-        let (mut hits, mut offloaded) = (Vec::new(), Vec::new());
+        let mut hits = Vec::new();
+        let mut offloaded = Vec::new();
         for (worker_index, (queued, device, host, disk, reports_tiers)) in workers.iter().copied().enumerate() {
             let tiers = reports_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms, lends: false });
             let report = ReportedLoad { received_at: fixture.now, rates: Some(RATES), prefill_tokens: queued, tiers, ..ReportedLoad::default() };
@@ -253,7 +258,8 @@ proptest! {
         scorer.add_costs(&with_tiers, 1.0, &mut costs);
         for (slot, vectorized) in costs.iter().enumerate() {
             prop_assert_eq!(vectorized.to_bits(), (1.0 + scorer.cost(&with_tiers, slot)).to_bits(), "worker {}", slot);
-            let (onboarded, recomputed) = (scorer.cost_terms(&with_tiers, slot), scorer.cost_terms(&without_tiers, slot));
+            let onboarded = scorer.cost_terms(&with_tiers, slot);
+            let recomputed = scorer.cost_terms(&without_tiers, slot);
             prop_assert!(onboarded.ttft_ms() <= recomputed.ttft_ms() + 1e-9, "{onboarded:?} {recomputed:?}");
             prop_assert!(onboarded.interference + onboarded.recompute <= recomputed.interference + recomputed.recompute + 1e-9);
             // An extra host block never raises the TTFT.

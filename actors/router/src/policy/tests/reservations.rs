@@ -30,7 +30,8 @@ fn reservations_are_released_once_across_worker_restart() {
 fn load_report_does_not_double_count_reservations() {
     let mut fixture = Fixture::new(PolicyName::LeastLoaded, 1);
     let slot = fixture.router.workers().slot(&worker(0)).expect("worker is registered");
-    let (first, second) = (fixture.route(&hashes(1, 4), &[], None), fixture.route(&hashes(2, 4), &[], None));
+    let first = fixture.route(&hashes(1, 4), &[], None);
+    let second = fixture.route(&hashes(2, 4), &[], None);
     assert_eq!(fixture.router.workers().queued_tokens(slot), 128);
     // The report arrives before the confirmation.
     let report = ReportedLoad { received_at: fixture.now, running: 1, prefill_tokens: 64, admitted: 1, ..ReportedLoad::default() };

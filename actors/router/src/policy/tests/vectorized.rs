@@ -66,7 +66,8 @@ proptest! {
         let first = costs.iter().position(|cost| *cost <= sorted[0].1);
         prop_assert_eq!(pickers::argmin(&costs), first);
         // Bit reversal gives a rank that is unrelated to slot order.
-        let (limit, rank) = (f64::from(limit), |slot: usize| slot.reverse_bits());
+        let limit = f64::from(limit);
+        let rank = |slot: usize| slot.reverse_bits();
         let within_limit: Vec<usize> = slots.iter().zip(&costs).filter(|(_, cost)| **cost <= limit).map(|(slot, _)| *slot).collect();
         let expected = within_limit.iter().copied().min_by_key(|slot| (rank(*slot), *slot)).map(|slot| (slot, within_limit.len()));
         let found = pickers::pick_within_limit(&slots, &costs, limit, rank);
@@ -78,14 +79,16 @@ proptest! {
         specs in prop::collection::vec((0u32..9, 0u32..4, 0u64..3_000, 0u32..1_200, Just(1u32), 0u32..8), 1..70),
         (sequences, blocks, kv_percent) in (1u32..6, 0u64..400, prop::sample::select(vec![0u32, 50, 100, 125])),
     ) {
-        let (thresholds, demand) = (AdmissionThresholds { kv_percent, ..AdmissionThresholds::default() }, ResourceDemand { sequences, blocks });
+        let thresholds = AdmissionThresholds { kv_percent, ..AdmissionThresholds::default() };
+        let demand = ResourceDemand { sequences, blocks };
         let mut router = new_router(&specs).with_thresholds(thresholds);
         let request = SchedulingRequest { block_size: 16, prompt_tokens: 16, ..SchedulingRequest::default() };
         // The first request sets the block size.
         router.select_worker(&request, &[], Duration::from_secs(1));
         let workers = router.workers();
         let has_free_seqs = |slot: usize| {
-            let (limits, in_flight) = (workers.limits[slot], workers.in_flight(slot));
+            let limits = workers.limits[slot];
+            let in_flight = workers.in_flight(slot);
             limits.max_num_seqs == 0 || in_flight == 0 || in_flight + sequences <= limits.max_num_seqs + limits.max_waiting
         };
         for slot in 0..workers.num_slots() {

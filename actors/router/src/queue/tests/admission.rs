@@ -141,7 +141,8 @@ fn migrations_do_not_count_as_prefill_backlog() {
     assert_eq!((router.workers().queued_tokens(slot), router.workers().used_blocks(slot)), (8, 8 * 30), "migrated blocks need KV capacity");
     // A migration has no admission sequence number; the report after its first token includes it.
     router.record_first_token(migrated[0].reservation);
-    let (blocks_pinned, now) = (30, Duration::from_millis(5));
+    let blocks_pinned = 30;
+    let now = Duration::from_millis(5);
     router.update_load(&worker(1), incarnation, ReportedLoad { running: 1, blocks_pinned, received_at: now, ..ReportedLoad::default() });
     assert_eq!(router.workers().used_blocks(slot), 8 * 30, "counted once");
     let num_routed = (0..16).filter_map(|request_id| router.select_worker(&request(100 + request_id, None), &[], now)).count();

@@ -138,7 +138,8 @@ proptest! {
     fn every_request_leaves_once_and_no_state_leaks(steps in steps(), order in 0usize..3) {
         let order = [QueueOrder::ShortestMiss, QueueOrder::Deadline, QueueOrder::Cached][order];
         let config = QueueConfig { capacity: 12, tenant_capacity: 8, aging_threshold_ms: 500, order, ..QueueConfig::default() };
-        let (queue, waiting) = (FairQueue::new(config), HashMap::new());
+        let queue = FairQueue::new(config);
+        let waiting = HashMap::new();
         let mut harness = Harness { queue, now: ms(0), request_id: 0, waiting, has_parked: false };
         for step in steps {
             harness.step(step)?;

@@ -20,7 +20,8 @@ fn ms(value: u64) -> Duration {
 }
 
 fn new_attrs(tenant: &str, priority: i32, cost_tokens: u64) -> QueueAttributes {
-    let (uncached_tokens, deadline) = (cost_tokens, secs(3_600));
+    let uncached_tokens = cost_tokens;
+    let deadline = secs(3_600);
     let tenant = tenant.into();
     QueueAttributes { tenant, weight: 1, priority, uncached_tokens, cost_tokens, deadline, ..QueueAttributes::default() }
 }

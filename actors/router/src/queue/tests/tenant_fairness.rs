@@ -51,7 +51,8 @@ proptest! {
         let by_weight = [f64::from(weights.0), f64::from(weights.1)];
         let largest = costs.iter().map(|(first, second)| (*first).max(*second)).max().unwrap_or(0) as f64;
         let bound = largest / by_weight[0] + largest / by_weight[1] + 1.0;
-        let (mut served, mut remaining) = ([0.0f64; 2], [costs.len(), costs.len()]);
+        let mut served = [0.0f64; 2];
+        let mut remaining = [costs.len(), costs.len()];
         while remaining[0] > 0 && remaining[1] > 0 {
             let (tenant, cost) = pop(&mut queue, ms(0)).expect("both tenants are queued");
             served[tenant] += cost as f64 / by_weight[tenant];
@@ -71,13 +72,15 @@ proptest! {
         let mut queue: FairQueue<(usize, u64)> = FairQueue::new(config);
         let offers = costs.iter().flat_map(|(first, second)| [(0, weights.0, *first), (1, weights.1, *second)]);
         for (tenant, weight, (miss, missed_percent)) in offers {
-            let (uncached_tokens, cost_tokens) = (miss, miss + 10);
+            let uncached_tokens = miss;
+            let cost_tokens = miss + 10;
             let attrs = QueueAttributes { weight, uncached_tokens, ..new_attrs(["one", "two"][tenant], 0, cost_tokens) };
             queue.enqueue(attrs, (tenant, (miss * missed_percent / 100).max(1)), ms(0)).expect("queue has capacity");
         }
         let by_weight = [f64::from(weights.0), f64::from(weights.1)];
         let bound = 2_010.0 / by_weight[0] + 2_010.0 / by_weight[1] + 1.0;
-        let (mut served, mut remaining) = ([0.0f64; 2], [costs.len(); 2]);
+        let mut served = [0.0f64; 2];
+        let mut remaining = [costs.len(); 2];
         while remaining[0] > 0 && remaining[1] > 0 {
             let entry_id = queue.peek(ms(0)).expect("both tenants are queued");
             let computed = queue.get(entry_id).expect("request is queued").payload.1;

@@ -46,7 +46,8 @@ fn scales_to_minimum_when_idle_and_ignores_missing_metrics_and_outliers() {
     for tick in 0..40 {
         let mut observation = cluster.simulate_interval(Workload { rate: 8.0, ..BUSY });
         if tick == 20 {
-            (observation.traffic.arrivals, observation.traffic.prompt_tokens) = (5_000, 2_500_000);
+            observation.traffic.arrivals = 5_000;
+            observation.traffic.prompt_tokens = 2_500_000;
         }
         cluster.evaluate(&observation);
     }
@@ -101,7 +102,8 @@ fn backlog_triggers_scale_up_without_completions() {
         // The arrival rate is low and constant, but no request completes.
         (0..40).for_each(|_| traffic.record_arrival(500));
         let mut worker = idle_worker(0, WorkerRole::Both);
-        (worker.running, worker.queued_tokens) = (60, u64::from(tick) * 4_000);
+        worker.running = 60;
+        worker.queued_tokens = u64::from(tick) * 4_000;
         let observation = crate::planner::policy::Observation {
             window: config.interval,
             traffic,
@@ -163,7 +165,8 @@ fn repeated_evaluation_is_idempotent() {
         cluster.tick(prefill_heavy);
     }
     let observation = cluster.simulate_interval(prefill_heavy);
-    let (first, second) = (cluster.evaluate(&observation), cluster.evaluate(&observation));
+    let first = cluster.evaluate(&observation);
+    let second = cluster.evaluate(&observation);
     assert_eq!((first.decision.action, second.decision.action), (ScalingAction::Hold, ScalingAction::Hold));
 }
 

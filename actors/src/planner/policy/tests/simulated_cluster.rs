@@ -151,9 +151,12 @@ impl FluidCluster {
         for worker in &mut self.workers {
             worker.ready_in = worker.ready_in.saturating_sub(1);
         }
-        let (replicas, mut traffic) = (self.replicas(), TrafficCounters::default());
-        let (window, step_secs) = (self.config.interval, self.config.interval.as_secs_f64() / f64::from(STEPS_PER_INTERVAL));
-        let (mut prefilled, mut generated) = (0.0, 0.0);
+        let replicas = self.replicas();
+        let mut traffic = TrafficCounters::default();
+        let window = self.config.interval;
+        let step_secs = self.config.interval.as_secs_f64() / f64::from(STEPS_PER_INTERVAL);
+        let mut prefilled = 0.0;
+        let mut generated = 0.0;
         let token_ms = RATES.prefill_ms_per_token * self.slowdown;
         let prompt_ms = load.prompt_tokens * token_ms;
         for _ in 0..STEPS_PER_INTERVAL {
@@ -193,7 +196,8 @@ impl FluidCluster {
     /// Divides capacity between prefill and decode, prioritizing prefill as engines do.
     fn allocation(&self, replicas: ReplicaCounts, load: Workload) -> (f64, f64) {
         let prefill_demand = load.rate * load.prompt_tokens * RATES.prefill_ms_per_token * self.slowdown / 1e3 + self.prefill_backlog_ms / 1e3;
-        let (num_prefill, num_decode) = (f64::from(replicas.prefill), f64::from(replicas.decode));
+        let num_prefill = f64::from(replicas.prefill);
+        let num_decode = f64::from(replicas.decode);
         let both = if num_prefill + f64::from(replicas.both) == 0.0 { num_decode } else { f64::from(replicas.both) };
         let shared_prefill = (prefill_demand - num_prefill).clamp(0.0, both * 0.9);
         let decode = if num_prefill + f64::from(replicas.both) == 0.0 { 0.0 } else { num_decode };

@@ -21,7 +21,8 @@ fn rejects_layout_mismatch_and_stale_incarnation() {
 
 #[test]
 fn rejection_lists_differing_layout_fields() {
-    let (dtype, order) = (KvDtype::F16, KvOrder::LayerKvTokenHeadDim);
+    let dtype = KvDtype::F16;
+    let order = KvOrder::LayerKvTokenHeadDim;
     let local = KvLayout { layers: 2, kv_heads: 4, head_dim: 8, dtype, block_size: 16, order, tp_rank: 0, tp_size: 1 };
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits()).with_layout(Some(local), 5);
     let mut rejection = |kv_layout| {
@@ -52,7 +53,8 @@ fn rejection_lists_differing_layout_fields() {
 
 #[test]
 fn accepts_different_dimension_order_with_same_numerics() {
-    let (dtype, order) = (KvDtype::F16, KvOrder::LayerKvTokenHeadDim);
+    let dtype = KvDtype::F16;
+    let order = KvOrder::LayerKvTokenHeadDim;
     let local = KvLayout { layers: 2, kv_heads: 4, head_dim: 8, dtype, block_size: 16, order, tp_rank: 0, tp_size: 1 };
     let remote = KvLayout { order: KvOrder::LayerHeadKeysTransposed, ..local };
     let opens = |numerics_digest, request: LeaseRequest| {

@@ -156,7 +156,8 @@ fn leases_and_transfers_are_limited_per_peer_and_fair() {
     }
     assert_eq!(producer.open(ms(0), lease_request(9, 1, 1)), Err(LeaseRejection::TooManyLeases { limit: 4 }));
     let mut consumer = ConsumerCore::new(limits());
-    let (long, short) = (consumer.open(ms(0), lease_spec(20)), consumer.open(ms(0), lease_spec(2)));
+    let long = consumer.open(ms(0), lease_spec(20));
+    let short = consumer.open(ms(0), lease_spec(2));
     for (lease_id, blocks) in [(long, 0..20), (short, 0..2)] {
         consumer.on_accepted(ms(0), lease_id, ProducerLeaseId(lease_id.0)).expect("open");
         consumer.on_granted(ms(0), lease_id, ProducerLeaseId(lease_id.0), &granted_blocks(blocks)).expect("granted");

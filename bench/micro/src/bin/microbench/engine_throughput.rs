@@ -96,7 +96,8 @@ impl Runner {
 
     /// Steps until the engine is idle. Returns wall-clock and CPU seconds.
     fn drain(&mut self) -> Result<(f64, f64), Box<dyn Error>> {
-        let (start, cpu) = (Instant::now(), cpu_seconds());
+        let start = Instant::now();
+        let cpu = cpu_seconds();
         while !self.engine.step()?.idle {}
         Ok((start.elapsed().as_secs_f64(), cpu_seconds() - cpu))
     }

@@ -101,7 +101,8 @@ fn measure(workers: usize, samples: usize) {
         })
         .collect();
     times.sort_unstable();
-    let (p50, p99) = (times[samples / 2], times[samples * 99 / 100]);
+    let p50 = times[samples / 2];
+    let p99 = times[samples * 99 / 100];
     println!("{{\"what\":\"choose\",\"workers\":{workers},\"p50_ns\":{p50},\"p99_ns\":{p99},\"samples\":{samples}}}");
 }
 

@@ -234,7 +234,8 @@ fn total_rejoins(sim: &Sim) -> u32 {
 
 /// Mean bytes per second sent by a node, including encryption overhead and UDP/IP headers.
 fn measure_traffic(sim: &mut Sim, time: Duration) -> f64 {
-    let (packets, bytes) = (sim.sent, sim.nodes.iter().map(|node| node.bytes).sum::<u64>());
+    let packets = sim.sent;
+    let bytes = sim.nodes.iter().map(|node| node.bytes).sum::<u64>();
     sim.run(time);
     let bytes = sim.nodes.iter().map(|node| node.bytes).sum::<u64>() - bytes;
     let overhead = (crate::security::SEAL_OVERHEAD as u64 + 28) * (sim.sent - packets);
@@ -410,7 +411,9 @@ fn name_conflict_is_reported_to_both_nodes() {
 
 /// Runs a full sync and returns the bytes transferred and the number of round trips.
 fn push_pull(client: &mut SwimDriver, server: &mut SwimDriver) -> (usize, usize) {
-    let (mut bytes, mut steps, mut next_request) = (0, 0, Some(client.start_push_pull()));
+    let mut bytes = 0;
+    let mut steps = 0;
+    let mut next_request = Some(client.start_push_pull());
     while let Some(request) = next_request {
         let response = server.serve_push_pull(&request, SECOND).expect("valid request");
         assert!(request.len().max(response.len()) <= MAX_PUSH_PULL_BYTES);
@@ -432,7 +435,8 @@ fn alive_members(from: usize, to: usize) -> Vec<Member<Identity>> {
 
 #[test]
 fn push_pull_merges_both_ways_and_is_cheap_when_in_sync() {
-    let (mut one, mut other) = (driver(1), driver(2));
+    let mut one = driver(1);
+    let mut other = driver(2);
     one.import(alive_members(0, 300), SECOND);
     other.import(alive_members(200, 500), SECOND);
     push_pull(&mut one, &mut other);
@@ -448,7 +452,8 @@ fn push_pull_merges_both_ways_and_is_cheap_when_in_sync() {
 
 #[test]
 fn large_push_pull_takes_several_rounds() {
-    let (mut joiner, mut member) = (driver(1), driver(2));
+    let mut joiner = driver(1);
+    let mut member = driver(2);
     member.import(alive_members(0, 5000), SECOND);
     let (bytes, steps) = push_pull(&mut joiner, &mut member);
     assert!(steps >= 3, "{steps} steps");
@@ -458,7 +463,9 @@ fn large_push_pull_takes_several_rounds() {
 
 #[test]
 fn push_pull_delivers_down_state_without_recirculating_tombstones() {
-    let (mut informed, mut stale, mut fresh) = (driver(1), driver(2), driver(3));
+    let mut informed = driver(1);
+    let mut stale = driver(2);
+    let mut fresh = driver(3);
     let dead = Identity::new(name("dead"), address(9), Incarnation(4));
     stale.import(vec![Member::alive(dead.clone())], SECOND);
     informed.import(vec![Member::down(dead.clone())], SECOND);

@@ -185,7 +185,8 @@ fn in_memory_link() -> std::sync::Arc<Mux> {
 }
 
 fn drain_frames(mux: &Mux) -> Vec<Frame> {
-    let (mut batch, mut frames) = (WriteBatch::default(), Vec::new());
+    let mut batch = WriteBatch::default();
+    let mut frames = Vec::new();
     loop {
         mux.write_queue.fill_batch(&mut batch);
         let mut slices = Vec::with_capacity(1000);
@@ -270,7 +271,8 @@ async fn draining_link_lets_last_stream_finish() {
 #[tokio::test]
 async fn control_frames_overtake_queued_data() {
     let mux = in_memory_link();
-    let (slow, mut other) = (open_stream(&mux, 1).await, open_stream(&mux, 3).await);
+    let slow = open_stream(&mux, 1).await;
+    let mut other = open_stream(&mux, 3).await;
     drain_frames(&mux);
     while slow.tx.try_send(Bytes::from(vec![0; 5000])).is_ok() {}
     for _ in 0..16 {

@@ -114,15 +114,19 @@ pub(super) fn endpoint(text: &str) -> EndpointName {
 }
 
 pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeouts) -> TestNode {
-    let (name, incarnation) = (id(name), Incarnation(1));
+    let name = id(name);
+    let incarnation = Incarnation(1);
     let tls = ClusterTls::new(key, &name).unwrap();
     let socket = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
     let address = socket.local_addr().unwrap();
     let root = SupervisorHandle::root(ActorRegistry::default(), RestartPolicy::default()).await.unwrap();
     let (snapshots, snapshot_rx) = watch::channel(Arc::default());
-    let (endpoints, handlers, ops) = (Endpoints::default(), TaskSpawner::closed(1000), OpRegistry::default());
+    let endpoints = Endpoints::default();
+    let handlers = TaskSpawner::closed(1000);
+    let ops = OpRegistry::default();
     let owner = TaskOwner::open(&handlers);
-    let ((halves, accepted), (acceptors, pending_opens)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    let (halves, accepted) = mpsc::unbounded_channel();
+    let (acceptors, pending_opens) = mpsc::unbounded_channel();
     endpoints.serve(endpoint("t/t/yes"), Arc::new(AcceptHandler(halves)));
     endpoints.serve(endpoint("t/t/no"), Arc::new(RejectHandler));
     endpoints.serve(endpoint("t/t/panic"), Arc::new(PanicOnOpen));
@@ -193,7 +197,8 @@ impl TestNode {
 
 pub(super) async fn node_pair(timeouts: LinkTimeouts) -> (TestNode, TestNode) {
     let key = ClusterKey::generate();
-    let (a, b) = (start_node(&key, "a", timeouts).await, start_node(&key, "b", timeouts).await);
+    let a = start_node(&key, "a", timeouts).await;
+    let b = start_node(&key, "b", timeouts).await;
     a.set_peers(&[(&b.name, b.incarnation, b.address)]);
     b.set_peers(&[(&a.name, a.incarnation, a.address)]);
     (a, b)

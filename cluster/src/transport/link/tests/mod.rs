@@ -99,7 +99,8 @@ async fn cancellation_reaches_sender_and_clears_pending_open() {
     assert_eq!(tx.send(frame(1)).await, Err(StreamError::Cancelled));
     drop((client.tx, tx, _rx));
 
-    let (name, header) = (b.name.clone(), OpenHeader { endpoint: endpoint("t/t/defer"), context: context() });
+    let name = b.name.clone();
+    let header = OpenHeader { endpoint: endpoint("t/t/defer"), context: context() };
     let open = a.layer.open(&name, b.incarnation, header, Bytes::new());
     let acceptor = tokio::select! {
         _ = open => panic!("open should stay pending"),
@@ -261,7 +262,8 @@ async fn stale_incarnation_is_rejected_at_either_end() {
     with_timeout(a.stream(&mut b)).await;
     // The node at the dialed address has a different name.
     let key = ClusterKey::generate();
-    let (c, d) = (start_node(&key, "c", LinkTimeouts::default()).await, start_node(&key, "d", LinkTimeouts::default()).await);
+    let c = start_node(&key, "c", LinkTimeouts::default()).await;
+    let d = start_node(&key, "d", LinkTimeouts::default()).await;
     c.set_peers(&[(&id("x"), Incarnation(1), d.address)]);
     let wrong = c.layer.open(&id("x"), Incarnation(1), header(), Bytes::new()).await.unwrap_err();
     assert!(matches!(wrong, StreamError::Connect { .. }), "{wrong}");

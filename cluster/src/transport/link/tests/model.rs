@@ -69,7 +69,9 @@ struct TestPeer {
 }
 
 fn new_peer(is_dialer: bool) -> TestPeer {
-    let (handler, endpoints, tasks) = (QueueingHandler::default(), Endpoints::default(), TaskSpawner::closed(1000));
+    let handler = QueueingHandler::default();
+    let endpoints = Endpoints::default();
+    let tasks = TaskSpawner::closed(1000);
     let owner = TaskOwner::open(&tasks);
     endpoints.serve(endpoint("t/t/queue"), Arc::new(handler.clone()));
     let hello = Hello::new(PeerKind::Node, id("peer"), Incarnation(1), "test".into());
@@ -148,7 +150,8 @@ impl Simulation<'_> {
             74..77 => self.drop_receiver(),
             77..79 => self.cancel_open(),
             _ => {
-                let (side, max_bytes) = (self.rng.below(2), 1 << self.rng.below(18));
+                let side = self.rng.below(2);
+                let max_bytes = 1 << self.rng.below(18);
                 self.transfer(side, max_bytes);
             }
         }
@@ -159,7 +162,8 @@ impl Simulation<'_> {
         if self.pending.len() + self.flows.len() > 60 {
             return;
         }
-        let (side, tag) = (self.rng.below(2), self.next_tag);
+        let side = self.rng.below(2);
+        let tag = self.next_tag;
         self.next_tag += 1;
         let mux = self.peers[side].mux.clone();
         let context = Context::new(RequestId(1), Duration::from_secs(3600));
@@ -458,7 +462,8 @@ fn hostile_frames_never_panic_or_exceed_limits() {
         runtime().block_on(tokio::task::unconstrained(async {
             let is_dialer = rng.below(2) == 0;
             let mut victim = new_peer(is_dialer);
-            let (mut halves, mut opening): (Vec<(StreamTx, StreamRx)>, Vec<OpenFuture>) = (Vec::new(), Vec::new());
+            let mut halves: Vec<(StreamTx, StreamRx)> = Vec::new();
+            let mut opening: Vec<OpenFuture> = Vec::new();
             let peer_reads = rng.below(3) > 0;
             for _ in 0..rng.below(2000) {
                 encode(&random_frame(rng), victim.decoder.buffer());

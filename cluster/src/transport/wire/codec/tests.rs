@@ -83,7 +83,8 @@ proptest! {
         let mut wire = BytesMut::new();
         frames.iter().for_each(|frame| encode(frame, &mut wire));
         let mut decoder = Decoder::default();
-        let (mut decoded, mut chunk_sizes) = (Vec::new(), chunk_sizes.iter().cycle());
+        let mut decoded = Vec::new();
+        let mut chunk_sizes = chunk_sizes.iter().cycle();
         while !wire.is_empty() {
             let chunk = wire.split_to((*chunk_sizes.next().unwrap()).min(wire.len()));
             decoder.buffer().extend_from_slice(&chunk);
@@ -127,7 +128,8 @@ fn invalid_length_is_rejected_before_body_arrives() {
 
 #[test]
 fn only_large_payloads_are_zero_copy() {
-    let (small, large) = (vec![1; limits::COPY_THRESHOLD], vec![2; limits::COPY_THRESHOLD + 1]);
+    let small = vec![1; limits::COPY_THRESHOLD];
+    let large = vec![2; limits::COPY_THRESHOLD + 1];
     let mut decoder = Decoder::default();
     for payload in [&small, &large] {
         encode(&Frame::Data { stream: 1, payload: payload.clone().into() }, decoder.buffer());

@@ -20,7 +20,8 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
         let x: [__m256; 4] = std::array::from_fn(|i| _mm256_loadu_ps(x.as_ptr().add(i * 8)));
         let abs_mask = _mm256_castsi256_ps(_mm256_set1_epi32(i32::MAX));
         let pair = |i: usize| {
-            let (a, b) = (_mm256_and_ps(x[i], abs_mask), _mm256_and_ps(x[i + 2], abs_mask));
+            let a = _mm256_and_ps(x[i], abs_mask);
+            let b = _mm256_and_ps(x[i + 2], abs_mask);
             _mm256_max_ps(b, a)
         };
         let lanes8 = _mm256_max_ps(pair(1), pair(0));

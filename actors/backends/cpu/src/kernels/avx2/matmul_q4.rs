@@ -122,7 +122,8 @@ fn unpack_nibbles<const INT16: bool>(packed: __m256i) -> [__m256i; 4] {
         ]
     } else {
         let low = _mm256_set1_epi8(15);
-        let (even, odd) = (_mm256_and_si256(packed, low), _mm256_and_si256(_mm256_srli_epi16::<4>(packed), low));
+        let even = _mm256_and_si256(packed, low);
+        let odd = _mm256_and_si256(_mm256_srli_epi16::<4>(packed), low);
         [even, odd, even, odd]
     }
 }
@@ -272,7 +273,8 @@ unsafe fn matvec_q4<const INT16: bool>(panel: &[u8], x: &QuantizedActivations, f
         // SAFETY: scales and offsets follow the quants, and the caller guarantees the bounds of
         // `x`.
         unsafe {
-            let (x_scale, x_sum) = (*x.scales.get_unchecked(pos), _mm256_set1_ps(*x.scaled_sums.get_unchecked(pos)));
+            let x_scale = *x.scales.get_unchecked(pos);
+            let x_sum = _mm256_set1_ps(*x.scaled_sums.get_unchecked(pos));
             for half in 0..2 {
                 let [even, odd] = dots[half];
                 let dot = if INT16 { _mm256_add_epi32(even, odd) } else { _mm256_add_epi16(even, odd) };
